@@ -1,1 +1,3 @@
-"""Persistent storage of a node: block store, safety log, keys, directory."""
+"""A node's persistent storage: its blocks, the record of what it has signed, its key
+and its directory.
+"""

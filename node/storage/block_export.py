@@ -1,4 +1,6 @@
-"""Reads a block log for a snapshot, even while a running node writes to it."""
+"""Reads blocks from a node's database for a snapshot, even while the node
+is running.
+"""
 
 import zlib
 from collections.abc import Iterator
@@ -31,7 +33,9 @@ RECORDS = "SELECT header, block, certificate, receipts FROM blocks WHERE height"
 
 
 class BlockExport:
-    """A read transaction on the block log, which still sees blocks pruned meanwhile."""
+    """A consistent, read-only view of the block database. It holds an SQLite read
+    transaction, so it still sees blocks that the node prunes during the export.
+    """
 
     def __init__(self, path: Path, connection: Connection, genesis: Genesis) -> None:
         self._path = path
@@ -46,13 +50,14 @@ class BlockExport:
         self._first: bytes = first[0] if first else b""
 
     def has(self, height: int, digest: Hash32) -> bool:
-        """Return whether the log contains this block."""
+        """Return whether the database contains the block with this height and hash."""
         query = "SELECT 1 FROM blocks WHERE height = ? AND digest = ?"
         return bool(self._connection.execute(query, (height, digest)).fetchall())
 
     def batches(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
-        """Yield the blocks from `first` to `last`, preceded by those that link them to
-        the genesis: block 1 and the blocks that changed the validator set.
+        """Yield the blocks from `first` to `last` in batches. They are preceded by the
+        earlier blocks that are needed to verify them against the genesis file: block 1
+        and every block that changed the validator set.
         """
         continued = [record.height for record in self._genesis.continued]
         links = {1, *continued, *set_changes(self._digest_after, first)}

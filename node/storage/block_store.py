@@ -1,13 +1,15 @@
-"""The block store: final blocks with certificates and receipts, in SQLite.
+"""The block store: finalized blocks with their certificates and receipts, in SQLite.
 
-One file in WAL mode with synchronous=FULL: a block survives a crash of the machine once
-`append` has returned. The file also contains other data that consensus must not lose
-(bodies of prepared blocks, evidence), and the validator sets that headers refer to by
-hash. The transaction index is in a second file that can be rebuilt from this one
+The database uses WAL mode with synchronous=FULL, so a block survives a machine crash
+once `append` has returned. The file also holds other data that consensus must not lose:
+blocks that the validator has voted for but that are not final yet, and evidence of
+double signing. It holds the validator sets too, because headers contain only their
+hashes. The transaction index is in a second file that can be rebuilt from this one
 (`TransactionIndex`).
 
-The log is complete from `oldest` on. Below that, a node that prunes or was started from
-a snapshot has only block 1 and the blocks that changed the validator set.
+All blocks from height `oldest` on are stored. A node that prunes or was started from a
+snapshot keeps only a few earlier blocks: block 1 and those that changed the validator
+set.
 """
 
 import sqlite3
@@ -41,12 +43,14 @@ class FileDamaged(StorageFailed):
 
 
 def connect(path: Path, synchronous: str) -> sqlite3.Connection:
-    """Open a database in WAL mode. Use `synchronous` FULL if commits must be durable.
+    """Open an SQLite database in WAL mode.
 
-    Several threads may use the connection, but only one may write at a time. A full
-    disk is distinguished from other failures: the transaction was rolled back, and the
-    caller can retry once there is space. After any other write error it is unknown what
-    reached the disk, so nothing is retried.
+    Pass "FULL" as `synchronous` if commits must survive a power loss. Several threads
+    may use the connection, but only one may write at a time.
+
+    A write that fails on a full disk is rolled back, so the caller can retry it once
+    there is space. After any other write error, it is unknown what reached the disk, so
+    the write must not be retried.
     """
     with translated(path), ExitStack() as opened:
         connection = sqlite3.connect(
@@ -58,25 +62,27 @@ def connect(path: Path, synchronous: str) -> sqlite3.Connection:
         opened.enter_context(closing(connection))
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute(f"PRAGMA synchronous = {synchronous}")
-        # Debian's build overwrites deleted rows with zeros, which public data does not
-        # need.
+        # Debian's build of SQLite overwrites deleted rows with zeros by default. Chain
+        # data is public, so those extra writes are unnecessary.
         connection.execute("PRAGMA secure_delete = OFF")
         opened.pop_all()
         return connection
 
 
 class Reader:
-    """Runs queries from any thread, one statement at a time per connection.
+    """Runs read queries on an SQLite database from any thread.
 
-    Overlapping statements on a connection share the oldest one's snapshot and would
-    miss a block stored meanwhile (sqlite.org/isolation.html). The thread that opens the
-    reader runs the event loop and has its own connection, so it never waits for another
-    thread's long read.
+    Each connection runs one statement at a time. Overlapping statements would share the
+    oldest one's snapshot and could miss a newly stored block
+    (sqlite.org/isolation.html). The thread that creates the reader gets a connection of
+    its own. That thread runs the event loop and must not wait for another thread's long
+    query.
     """
 
     def __init__(self, path: Path, synchronous: str) -> None:
-        """Open the file. `synchronous` must match the writer's setting, because the
-        last connection to close checkpoints the WAL.
+        """Open the database for reading. `synchronous` must match the writer's setting,
+        because whichever connection closes last writes the WAL back into the database
+        file.
         """
         self._path = path
         self._owner = get_ident()
@@ -128,8 +134,9 @@ def transaction(connection: sqlite3.Connection, path: Path) -> Iterator[None]:
 
 @contextmanager
 def translated(path: Path) -> Iterator[None]:
-    """Convert SQLite's errors into storage errors that name the file and the next
-    step."""
+    """Convert SQLite errors into storage errors whose messages name the file and tell
+    the operator what to do.
+    """
     try:
         yield
     except sqlite3.Error as error:
@@ -161,8 +168,8 @@ def remedy(path: Path) -> str:
 SCHEMA_VERSION = 1
 MAX_STAGED_BLOCKS = 256
 MAX_DELETED_ROWS = 2_000
-"""Maximum number of old `blooms` rows deleted per flush. Earlier releases stored one
-row per block.
+"""Maximum number of obsolete rows that one flush deletes from the `blooms` table. Only
+the newest row is needed, but databases from earlier releases have one row per block.
 """
 INDEX_SCHEMA = """
 -- Only its newest height is of use: how far the index reaches.
@@ -180,24 +187,27 @@ places (height, before, count, at) AS (
 INSERT OR IGNORE INTO transactions
 SELECT substr(?, 32 * (before + at) + 1, 32), height, at FROM places ORDER BY 1, 2, 3
 """
-"""Indexes the concatenated transaction hashes of several blocks. It is one statement
-because each statement has to reacquire the GIL, and it sorts the rows so that no page
-is written twice.
+"""The SQL that adds the transactions of several blocks to the index, given their
+concatenated hashes. It is a single statement, because Python must reacquire the GIL
+after each statement. The rows are sorted so that no database page is written twice.
 """
 
 
 class TransactionIndex:
-    """An index of transactions, which can be rebuilt from the block log.
+    """An index from transaction hash to block height and position.
 
-    It is a second SQLite file with synchronous=NORMAL: a crash of the machine may lose
-    its newest commits, and the node then indexes those blocks again on start. Staged
-    blocks can be looked up in memory immediately, so a block can be announced before
-    its index entries are written in a background batch.
+    It is a separate SQLite file with synchronous=NORMAL. A machine crash may lose its
+    newest entries, and the node then re-creates them from the stored blocks at startup.
+    New entries are first kept in memory (`stage`) and written later in a batch
+    (`flush`). Lookups see them immediately, so a block can be announced before its
+    entries are on disk.
     """
 
     def __init__(self, path: Path) -> None:
-        """Open or create the file. A damaged one, or one of another version, is
-        replaced; nothing is lost, since the block log contains everything."""
+        """Open or create the index file. A file that is damaged or has another schema
+        version is replaced by an empty one, because the index can be rebuilt from the
+        stored blocks.
+        """
         self.height: int = 0
         self._path = path
         self._lock = Lock()
@@ -211,7 +221,9 @@ class TransactionIndex:
             self._open()
 
     def stage(self, header: Header, hashes: tuple[Hash32, ...]) -> None:
-        """Index a block's transactions in memory until the next `flush`."""
+        """Add a block's transactions to the index in memory. The next `flush` writes
+        them to disk.
+        """
         height = header.number
         with self._lock:
             if len(self._staged) >= MAX_STAGED_BLOCKS:
@@ -224,7 +236,9 @@ class TransactionIndex:
             self._locations.update(zip(hashes, places, strict=True))
 
     def flush(self) -> None:
-        """Write the staged blocks to disk. Raises StorageFailed, DiskFull."""
+        """Write the index entries that are only in memory to disk. Raises StorageFailed
+        or DiskFull.
+        """
         with self._lock:
             staged = sorted(self._staged.items())
         if not staged:
@@ -249,7 +263,7 @@ class TransactionIndex:
 
     @property
     def staged_blocks(self) -> int:
-        """The number of blocks waiting for `flush`."""
+        """The number of blocks whose index entries are not on disk yet."""
         return len(self._staged)
 
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
@@ -263,7 +277,9 @@ class TransactionIndex:
         return rows[0] if rows else None
 
     def remove(self, hashes: Sequence[Hash32]) -> None:
-        """Delete the transactions of pruned blocks. Raises StorageFailed."""
+        """Remove the transactions of pruned blocks from the index. Raises
+        StorageFailed.
+        """
         with transaction(self._writer, self._path):
             delete = "DELETE FROM transactions WHERE hash = ?"
             self._writer.executemany(delete, zip(sorted(hashes)))
@@ -287,7 +303,8 @@ class TransactionIndex:
         with translated(self._path), ExitStack() as opened:
             self._writer = opened.enter_context(closing(connect(self._path, "NORMAL")))
             check_length(self._writer, self._path)
-            self._writer.execute("PRAGMA temp_store = MEMORY")  # sort in memory
+            # Let SQLite sort in memory instead of in temporary files.
+            self._writer.execute("PRAGMA temp_store = MEMORY")
             if self._writer.execute("PRAGMA user_version").fetchone()[0] == 0:
                 self._writer.executescript(INDEX_SCHEMA)
                 self._writer.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
@@ -301,23 +318,27 @@ class TransactionIndex:
 
 
 PACKED = b"\x01"
-"""The prefix of a compressed header. An uncompressed header starts with 0xf9."""
+"""The first byte of a header that is stored compressed. An uncompressed header always
+starts with 0xf9.
+"""
 LEVEL = 9
 WINDOW_BITS = -11
-"""A 2 KiB window, which fits two headers. The negative sign omits zlib's checksum."""
+"""zlib's `wbits` argument for compressing headers. It selects a 2 KiB window, enough
+for two headers. The negative sign omits zlib's own header and checksum.
+"""
 MEMORY_LEVEL = 4
 
 
 def pack(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
-    """Return the stored form of a header and its block.
+    """Compress a header and its block for storage.
 
         stored = pack(header, block, first)     # two columns of a row
         header, block = unpack(*stored, first)  # the encodings, byte for byte
 
     `first` is the header of block 1, or empty if that is not stored yet. It serves as
-    the compression dictionary, which shrinks an empty block's 640 bytes to 142, mostly
-    hashes. The block is stored without its header. Block 1 itself and all rows of
-    layout 1 are stored unchanged.
+    the compression dictionary, which shrinks an empty block from 640 bytes to 142. The
+    block is stored without its header. Block 1 itself is stored uncompressed, as are
+    all rows that were written under version 1 of the directory format.
     """
     rest = block.partition(header)[2]
     if not first or rlp.encode_list((header, rest)) != block:
@@ -336,7 +357,9 @@ def unpack_header(stored: bytes, first: bytes) -> bytes:
 
 
 def unpack(header: bytes, block: bytes, first: bytes) -> tuple[bytes, bytes]:
-    """Return the RLP of a header and its block from storage. Raises zlib.error."""
+    """Return the RLP encodings of a header and its block, given the stored form that
+    `pack` produced. Raises zlib.error.
+    """
     if header[:1] != PACKED:
         return header, block
     whole = unpack_header(header, first)
@@ -355,8 +378,9 @@ IDENTITY_BYTES = 16
 MAX_EVIDENCE = 1_000
 CACHED_RECEIPTS = 16
 """Number of blocks whose decoded receipts are cached."""
-# Receipts are mostly zero bytes (blooms): a fast level shrinks them about tenfold.
-# ISA-L writes zlib's format, in a fifth of zlib's time.
+# Receipts are mostly zero bytes because of their Bloom filters, so even the fastest
+# compression level shrinks them about tenfold. The ISA-L library produces zlib's format
+# in a fifth of zlib's time.
 RECEIPTS_COMPRESSION = 1
 
 SCHEMA = """
@@ -380,8 +404,9 @@ DROP_BODIES = """
 CREATE TEMP TRIGGER drop_bodies AFTER INSERT ON main.blocks
 BEGIN DELETE FROM bodies WHERE height <= new.height; END
 """
-"""A temporary trigger on the writer's connection that deletes obsolete prepared blocks,
-so that appending a block usually takes a single statement.
+"""An SQLite trigger that runs when a finalized block is inserted. It deletes the stored
+candidate blocks up to that height, which are now obsolete. With the trigger, appending
+a block usually takes a single statement.
 """
 HEADER_UP_TO = (
     "SELECT header FROM blocks WHERE height <= ? ORDER BY height DESC LIMIT 1"
@@ -390,10 +415,14 @@ STORED = "SELECT height, digest, header, block, certificate FROM blocks"
 
 
 class SqliteBlockStore:
-    """`node.driver.ports.BlockStore` in the folder `blocks/` of a node."""
+    """The SQLite implementation of the `BlockStore` interface. Its files are in the
+    `blocks/` folder of a node.
+    """
 
     def __init__(self, folder: Path) -> None:
-        """Open an existing store without checks; use `open`, which checks its chain."""
+        """Open an existing store without checking which chain it belongs to. Prefer the
+        class method `open`, which checks that.
+        """
         self._path = folder / BLOCKS_FILE
         if not self._path.is_file() or not self._path.stat().st_size:
             raise StorageFailed(
@@ -408,19 +437,26 @@ class SqliteBlockStore:
             self.genesis_hash = Hash32(self._meta("genesis"))
             self.oldest = self._height_in_meta("oldest")
             self.deleted_below = self._height_in_meta("deleted_below")
-            """Blocks from this height up to `oldest` are pruned but not yet deleted."""
+            """All pruned blocks below this height have been deleted from the database.
+            The blocks from here up to `oldest` are marked as pruned but still await
+            deletion.
+            """
             lookups = TransactionIndex(folder / LOOKUPS_FILE)
             self._lookups = opened.enter_context(closing(lookups))
-            # Clients request the receipts of a block one by one.
+            # Cache each block's decoded receipts, because clients request them one
+            # transaction at a time.
             self._receipts = lru_cache(CACHED_RECEIPTS)(self._read_receipts)
             first = self._row("SELECT header FROM blocks WHERE height = 1")
             self._first: bytes = first[0] if first else b""
             self._head = self._one(f"{STORED} ORDER BY height DESC LIMIT 1")
             held = self._reader.rows("SELECT digest, height FROM bodies")
             self._bodies: dict[bytes, int] = dict(held)
-            """The height of each stored prepared block, keyed by block hash."""
+            """The heights of the stored candidate blocks, keyed by block hash. These
+            are blocks that this validator has voted for but that are not final yet.
+            """
             self.signers = self._read_signers()
-            """Every address that has been a validator after some block."""
+            """All addresses that belong to any stored validator set, past or present.
+            """
             self._named: ValidatorSet | None = None
             """The validator set that was stored most recently."""
             with translated(self._path):
@@ -478,8 +514,10 @@ class SqliteBlockStore:
         self._head = StoredBlock(height, digest, final.encoded, final.certificate)
 
     def append_verified(self, finals: Iterable[FinalBlock]) -> None:
-        """Store the ascending blocks of a snapshot in one transaction. They start with
-        block 1 and may have gaps. Raises StorageFailed."""
+        """Store verified blocks from a snapshot in one database transaction. The blocks
+        must be in ascending order, start with block 1 and may have gaps. Raises
+        StorageFailed.
+        """
         with transaction(self._writer, self._path):
             for final in finals:
                 height, signers = final.header.number, final.validators
@@ -499,7 +537,9 @@ class SqliteBlockStore:
                 )
 
     def set_identity(self, identity: bytes) -> None:
-        """Bind the store to another safety log. Raises StorageFailed."""
+        """Replace the store's random id, which pairs the store with the validator's
+        record of signed messages (the safety log). Raises StorageFailed.
+        """
         with translated(self._path):
             self._writer.execute(SET_META, ("identity", identity))
         self._identity = identity
@@ -516,7 +556,9 @@ class SqliteBlockStore:
             self._lookups.remove(hashes)
 
     def delete(self, heights: Sequence[int], deleted_below: int) -> None:
-        """Delete pruned blocks and record the progress. Raises StorageFailed."""
+        """Delete the pruned blocks at `heights`, and record that deletion is complete
+        below the height `deleted_below`. Raises StorageFailed.
+        """
         listed = ", ".join(map(str, heights))
         with transaction(self._writer, self._path):
             self._writer.execute(f"DELETE FROM blocks WHERE height IN ({listed})")
@@ -552,7 +594,9 @@ class SqliteBlockStore:
 
     def header_at(self, height: int) -> Header | None:
         if self._head is None or height > self._head.height:
-            return None  # Consensus checks this for every vote, so avoid a query.
+            # Skip the database query for a height beyond the latest block. Consensus
+            # asks for such heights on every vote.
+            return None
         row = self._row("SELECT header FROM blocks WHERE height = ?", height)
         return self._header(row[0]) if row else None
 
@@ -578,13 +622,15 @@ class SqliteBlockStore:
         among = "WHERE height >= ? ORDER BY height LIMIT ?"
         query = f"SELECT length(block) FROM blocks {among}"
         sizes = accumulate(size for (size,) in self._reader.rows(query, first, count))
-        # an upper bound
+        # Limit the number of rows to read. The sizes here exclude headers and
+        # certificates, so the loop below may return fewer blocks.
         count = min(count, 1 + sum(size <= max_bytes for size in sizes))
         found: list[StoredBlock] = []
         size = 0
         for row in self._reader.rows(f"{STORED} {among}", first, count):
             stored = self._stored(row)
-            if stored.height != first + len(found):  # pruned during this call
+            # A block was pruned during this call.
+            if stored.height != first + len(found):
                 break
             size += len(stored.block) + len(stored.certificate)
             if found and size > max_bytes:
@@ -604,7 +650,9 @@ class SqliteBlockStore:
         self._lookups.stage(final.header, final.hashes)
 
     def flush(self) -> None:
-        """Write the staged index. Raises StorageFailed, DiskFull."""
+        """Write the transaction index entries that are only in memory to disk. Raises
+        StorageFailed or DiskFull.
+        """
         self._lookups.flush()
 
     def staged_blocks(self) -> int:
@@ -622,8 +670,11 @@ class SqliteBlockStore:
         return [(height, self._header(header).logs_bloom) for height, header in rows]
 
     def put_body(self, height: int, digest: Hash32, block: bytes) -> None:
-        """Store a prepared block that is not final yet. Raises StorageFailed."""
-        with translated(self._path):  # a single statement is its own transaction
+        """Store a block that this validator has voted for but that is not final yet, so
+        that it survives a restart. Raises StorageFailed.
+        """
+        # A single statement needs no explicit transaction.
+        with translated(self._path):
             self._writer.execute(
                 "INSERT OR IGNORE INTO bodies VALUES (?, ?, ?)", (digest, height, block)
             )
@@ -636,7 +687,9 @@ class SqliteBlockStore:
         return row[0] if row else None
 
     def put_evidence(self, evidence: Evidence) -> None:
-        """Store new evidence, up to MAX_EVIDENCE entries. Raises StorageFailed."""
+        """Store evidence that a validator signed conflicting messages. Duplicates, and
+        entries beyond MAX_EVIDENCE, are ignored. Raises StorageFailed.
+        """
         content = codec.encode_evidence(evidence)
         with transaction(self._writer, self._path):
             self._writer.execute(

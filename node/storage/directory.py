@@ -2,16 +2,18 @@
 
     nodeN/{node.toml, key.json, tls/, safety.log, blocks/, state/, logs/, VERSION, LOCK}
 
-`create` sets the directory up once, and `recover` is the only other way to create a
-safety log. `open` locks the directory for the lifetime of the process, refuses formats
-newer than this program, and migrates older ones, one version at a time.
+The safety log records what the validator has signed, so that it never signs conflicting
+messages. Only `create` and `recover` create one. `open` locks the directory for the
+lifetime of the process. It refuses a directory format that is newer than this program,
+and migrates older formats one version at a time.
 
 If a validator's safety log was lost, a marker file named `returning` replaces it. The
-node then follows the chain without signing until its peers show that it has passed
-every height at which it may have signed (`node.app.restarts`).
+node then follows the chain without signing. It signs again once the chain has passed
+every height at which it may have signed before (`node.app.restarts`).
 
-A restore builds its files in `blocks.restoring` and commits by renaming that folder to
-`blocks.restored`. `open` completes a committed restore that was interrupted.
+A restore from a snapshot builds its files in `blocks.restoring`, and commits by
+renaming that folder to `blocks.restored`. If the process stops before the files are
+moved into place, the next `open` finishes the move.
 """
 
 import fcntl
@@ -44,12 +46,15 @@ from chandlery.node.storage.system import SYSTEM_FILES
 
 
 def _keep(_: Path) -> None:
-    """Migrate nothing, because the new layout can read the old data as it is."""
+    """A migration that does nothing, for a new directory format that can read the old
+    data unchanged.
+    """
 
 
 VERSION = 2
-# Each migration upgrades layout n to n + 1 and must be repeatable after a crash. Layout
-# 2 has compressed rows that older programs cannot read (`block_store.pack`).
+# The migration under key n upgrades directory format n to n + 1. It must be safe to
+# repeat after a crash. Format 2 adds compressed block rows, which older releases cannot
+# read (see `block_store.pack`).
 MIGRATIONS: Mapping[int, Callable[[Path], None]] = {1: _keep}
 
 
@@ -63,17 +68,22 @@ STAGING = "blocks.restoring"
 COMMITTED = "blocks.restored"
 REPLACED = ("blocks", "state")
 DISTRUSTED_LOG = f"{SAFETY_LOG}.before-restore"
-"""The safety log set aside by a restore. It may lack the most recent signatures."""
+"""The name to which a snapshot restore renames the validator's record of signed
+messages. That record is no longer trusted, because it may lack the most recent
+signatures.
+"""
 
 
 class DirectoryInUse(Exception):
-    """Another process uses this directory."""
+    """Another process holds the lock on the node's directory."""
 
     exit_code = 3
 
 
 class StateDirectory:
-    """An open (locked) node directory; close it last."""
+    """A node directory that this process has locked. Close it after all files in it,
+    because closing releases the lock.
+    """
 
     def __init__(self, path: Path, lock: int) -> None:
         self.path = path
@@ -87,10 +97,12 @@ class StateDirectory:
         validator: Address,
         is_returning: bool = False,
     ) -> None:
-        """Durably create VERSION, an empty block store and its safety log.
+        """Initialise a node directory with a VERSION file, an empty block store and an
+        empty record of signed messages (the safety log).
 
-        Set `is_returning` if the key has signed before and its log is lost. Raises
-        StorageFailed if any of the files already exists.
+        Set `is_returning` if the validator's key has signed before and that record is
+        lost. A marker file is then written in place of the record. Raises StorageFailed
+        if the directory is already initialised.
         """
         if (path / "blocks").exists():
             raise StorageFailed(f"{path} is a node's directory already")
@@ -112,7 +124,9 @@ class StateDirectory:
         version: int = VERSION,
         migrations: Mapping[int, Callable[[Path], None]] = MIGRATIONS,
     ) -> "StateDirectory":
-        """Lock and migrate the directory. Raises StorageFailed, DirectoryInUse."""
+        """Lock the directory and migrate it to the current format. Raises StorageFailed
+        or DirectoryInUse.
+        """
         found = _read_version(path)
         if found > version:
             raise StorageFailed(
@@ -134,7 +148,7 @@ class StateDirectory:
 
     @property
     def state(self) -> Path:
-        """The executor's state directory."""
+        """The subdirectory in which the EVM executor stores the account state."""
         return self.path / "state"
 
     @property
@@ -143,8 +157,10 @@ class StateDirectory:
         return self.path / "logs"
 
     def adopt(self, staged: Path, distrust_log: bool) -> None:
-        """Replace `blocks` and `state` with those in a `staging_folder`, atomically.
-        The former ones are kept as `blocks.replaced` and `state.replaced`."""
+        """Atomically replace the node's `blocks` and `state` folders with the restored
+        ones in `staged`. The previous folders are kept as `blocks.replaced` and
+        `state.replaced`.
+        """
         if distrust_log:
             (staged / RETURNING).touch()
         for path in _files(staged):
@@ -154,13 +170,19 @@ class StateDirectory:
         _complete_restore(self.path)
 
     def distrust_safety_log(self) -> None:
-        """Set the safety log aside, so that the validator starts as if it were lost."""
+        """Move the validator's record of signed messages aside. At the next start, the
+        validator does not sign until the chain has passed every height at which it may
+        have signed.
+        """
         _distrust_safety_log(self.path)
 
     def signed_before_restore(
         self, genesis_hash: Hash32, validator: Address
     ) -> SafetyState:
-        """Return the state of the safety log that a restore set aside, if readable."""
+        """Return what the validator had signed according to the safety log that a
+        snapshot restore moved aside. Return an empty state if that log is missing,
+        corrupt or belongs to another validator or chain.
+        """
         path = self.path / DISTRUSTED_LOG
         with suppress(FileNotFoundError, SafetyLogCorrupt):
             found = scan(path.read_bytes(), str(path))
@@ -170,8 +192,8 @@ class StateDirectory:
         return SafetyState()
 
     def follow_genesis(self, genesis_hash: Hash32, validator: Address) -> None:
-        """Switch to another genesis, unless the node has stored a block or signed a
-        message. Raises StorageFailed.
+        """Reinitialise the directory for a different genesis block. Do nothing if the
+        node has already stored a block or signed a message. Raises StorageFailed.
         """
         with closing(SqliteBlockStore(self.path / "blocks")) as store:
             former, identity = store.genesis_hash, store.identity
@@ -191,11 +213,12 @@ class StateDirectory:
     def open_stores(
         self, genesis_hash: Hash32, validator: Address
     ) -> tuple[SqliteBlockStore, FileSafetyLog]:
-        """Open this node's block store and safety log; the caller closes both.
+        """Open this node's block store and its record of signed messages (the safety
+        log). The caller must close both.
 
-        Raises StorageFailed (exit code 4) or SafetyLogCorrupt (3). A missing or foreign
-        safety log is not an error: its `refusal` gives the reason, and the node follows
-        the chain without signing.
+        Raises StorageFailed or SafetyLogCorrupt. It is not an error if the safety log
+        is missing or belongs to another node. The node then follows the chain without
+        signing, and the log's `refusal` attribute says why.
         """
         store = SqliteBlockStore.open(self.path / "blocks", genesis_hash)
         binding = Binding(store.identity, validator, genesis_hash)
@@ -208,12 +231,16 @@ class StateDirectory:
     def recover(
         self, genesis_hash: Hash32, validator: Address, above: int | None, stamp: str
     ) -> tuple[int, Path | None]:
-        """Create a new safety log that forbids signing up to height `above`.
+        """Create a new safety log (the record of signed messages) that lets the
+        validator sign only at heights greater than `above`.
 
-        The default is the height after the newest stored block, at which the validator
-        may have signed. The limit is never below the newest block. The old log is
-        renamed with the suffix `stamp`, and signatures known from before a restore are
-        carried over. Returns the height and the old log's path. Raises StorageFailed.
+        `above` defaults to the height after the newest stored block, because the
+        validator may already have signed there. It is raised to at least the newest
+        stored block. The old log is renamed with the suffix `stamp`. Signatures from a
+        log that a snapshot restore moved aside are copied into the new one.
+
+        Returns the height limit that was applied and the old log's new path. Raises
+        StorageFailed.
         """
         path = self.path / SAFETY_LOG
         store = SqliteBlockStore.open(self.path / "blocks", genesis_hash)
@@ -227,7 +254,9 @@ class StateDirectory:
             binding = Binding(store.identity, validator, genesis_hash)
             known = self.signed_before_restore(genesis_hash, validator)
             height = max(height, known.sign_above)
-            # An empty log forbids nothing, so the log is renamed only when complete.
+            # Write the new safety log under a temporary name, and rename it when it is
+            # complete. A crash must not leave an empty log, which would allow signing
+            # at any height.
             fresh = path.with_name(f"{path.name}.new")
             fresh.unlink(missing_ok=True)
             FileSafetyLog.create(fresh, binding)
@@ -242,17 +271,19 @@ class StateDirectory:
         return height, kept
 
     def begin_again(self, genesis_hash: Hash32, validator: Address) -> Path | None:
-        """Move the blocks aside, create an empty store, and return the old blocks'
-        path.
+        """Replace a damaged block store with an empty one. Return the path to which the
+        old store was moved, if there was one.
 
-        The safety log is kept, and the new store adopts its identity. If the log is
-        also lost or damaged, the validator is marked as `returning`.
+        The validator's record of signed messages (the safety log) is kept, and the new
+        store is paired with it. If that record is also lost or damaged, the `returning`
+        marker is written, so that the validator waits before it signs again.
         """
         kept = self.path / "blocks.damaged"
         if (self.path / "blocks").exists():
             shutil.rmtree(kept, ignore_errors=True)
             (self.path / "blocks").rename(kept)
-        # The state is ahead of the empty store, so it must be rebuilt as well.
+        # Delete the account state too, because it belongs to blocks that the new, empty
+        # store does not have.
         shutil.rmtree(self.path / "state", ignore_errors=True)
         (self.path / "state").mkdir()
         identity = self._identity_of_log(genesis_hash, validator)
@@ -265,8 +296,10 @@ class StateDirectory:
     def _identity_of_log(
         self, genesis_hash: Hash32, validator: Address
     ) -> bytes | None:
-        """Return the identity in this validator's safety log, or None if there is no
-        such log. A foreign or corrupt log is renamed.
+        """Return the block store id that is recorded in this validator's safety log.
+
+        Return None if the log is missing, corrupt or belongs to another validator or
+        chain. An unusable log is renamed to `safety.log.damaged`.
         """
         log = self.path / SAFETY_LOG
         try:
@@ -281,27 +314,32 @@ class StateDirectory:
         return None
 
     def close(self) -> None:
-        """Release the lock, and give files created by root to the folder's owner."""
+        """Release the directory's lock. If running as root, first change the owner of
+        root-owned files to the directory's owner.
+        """
         give_to_owner(self.path)
         os.close(self._lock)
 
 
 def is_returning(path: Path) -> bool:
-    """Return whether a node has lost its safety log and is waiting to recreate it."""
+    """Return whether the validator has lost its record of signed messages and is
+    waiting until it can safely sign again.
+    """
     return (path / RETURNING).exists()
 
 
 @contextmanager
 def staging_folder(directory: Path) -> Iterator[Path]:
-    """Yield an empty folder in which to build a restore. It is removed afterwards,
-    along with any empty parents that were created for it. Raises DirectoryInUse.
+    """Yield an empty temporary folder into which a snapshot can be restored. The folder
+    is removed afterwards, along with any empty parent folders that were created for it.
+    Raises DirectoryInUse.
     """
     folder = directory / STAGING
     created = [path for path in folder.parents if not path.exists()]
     folder.mkdir(parents=True, exist_ok=True)
     lock = _acquire(folder / "LOCK")
     try:
-        for name in REPLACED:  # left by an interrupted restore
+        for name in REPLACED:  # Remove leftovers of an interrupted restore.
             shutil.rmtree(folder / name, ignore_errors=True)
         (folder / RETURNING).unlink(missing_ok=True)
         yield folder
@@ -314,7 +352,9 @@ def staging_folder(directory: Path) -> Iterator[Path]:
 
 
 def _complete_restore(path: Path) -> None:
-    """Move a committed restore into place. Every step can be repeated after a crash."""
+    """Move the `blocks` and `state` folders of a finished snapshot restore into place,
+    if there is one. This is safe to repeat after a crash.
+    """
     committed = path / COMMITTED
     if not committed.exists():
         return
@@ -381,7 +421,8 @@ def _read_version(path: Path) -> int:
         text = ""
     if not text.strip():
         if (path / "blocks" / BLOCKS_FILE).exists() or (path / STAGING).exists():
-            # VERSION was lost. Migrations are repeatable, so start from layout 1.
+            # The directory has node data, but its VERSION file is missing or empty.
+            # Assume the oldest format, because repeating a migration is harmless.
             return 1
         raise StorageFailed(
             f"{path} is not a node's directory (no VERSION); make one with "
@@ -408,20 +449,22 @@ MAX_REASON_BYTES = 4_096
 
 
 class Halted(Exception):
-    """The node halted for safety, and its operator has not cleared the halt yet."""
+    """The node stopped earlier because continuing was unsafe, and the operator has not
+    yet removed the HALTED file.
+    """
 
     exit_code = 3
 
 
 def halt(directory: Path, reason: str) -> None:
-    """Write the HALTED marker for a node that stopped for safety, ignoring I/O errors.
+    """Write the HALTED file, which stops the node from starting. Ignore I/O errors.
 
         halt(directory, reason)     # on exit
         check_not_halted(directory) # on start: raises Halted
 
-    systemd can be configured not to restart after certain exit codes, but Docker and
-    Kubernetes would restart the node, and it would rejoin consensus immediately. The
-    operator removes the file after investigating the cause.
+    Use this when it is unsafe for the node to continue. An exit code alone is not
+    enough, because Docker and Kubernetes would restart the node, and it would rejoin
+    consensus immediately. The operator removes the file after investigating the cause.
     """
     at = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime())
     with suppress(OSError):
@@ -447,15 +490,18 @@ WRITTEN = (
     *("LOCK", "VERSION", SAFETY_LOG, RETURNING, "blocks", "state"),
     *("pool.journal", "known_nodes"),
 )
-"""Files that a node writes, also as NAME.new. Access to files in neither list is not
-checked, such as the public port's certificate, `lost+found` or editor backups.
+"""Files and folders that a node must be able to write, including their temporary
+NAME.new copies. `check_access` ignores paths that are neither here nor in READ_ONLY,
+such as `lost+found` or editor backups.
 """
 
 
 class FilesOfAnother(Exception):
-    """The node's user cannot access one of its files; the message gives the fix.
+    """A file in the node's directory belongs to another user, and the node cannot
+    access it. The message gives the `chown` command that fixes this.
 
-    Services restart after this exit code, so the node starts once the file is fixed.
+    Service managers restart the node after this exit code, so it starts once the
+    ownership is fixed.
     """
 
     exit_code = 4
@@ -475,7 +521,7 @@ def give_to_owner(directory: Path) -> None:
     with suppress(OSError):
         owner = directory.stat()
         for path in _files(directory) if owner.st_uid else ():
-            with suppress(OSError):  # the file may have been deleted
+            with suppress(OSError):  # The file may have been deleted meanwhile.
                 found = path.lstat()
                 is_linked = found.st_nlink > 1 and not path.is_dir()
                 if found.st_uid == 0 and not is_linked:
@@ -483,13 +529,15 @@ def give_to_owner(directory: Path) -> None:
 
 
 def check_access(directory: Path) -> None:
-    """Raise FilesOfAnother if another user's file is not accessible to the node."""
+    """Raise FilesOfAnother if a file that the node needs belongs to another user and
+    the node cannot access it.
+    """
     own = os.geteuid()
     for path in _files(directory) if own else ():
         try:
             owner = path.stat().st_uid
         except OSError:
-            continue  # deleted meanwhile, or a dangling symlink
+            continue  # The file was deleted meanwhile, or is a dangling symlink.
         if owner != own and not os.access(path, _needed(path, directory)):
             raise FilesOfAnother(
                 f"{path} belongs to {_name(owner)}, and {_name(own)}, who runs this "

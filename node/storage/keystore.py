@@ -1,7 +1,8 @@
 """A node's key on disk: Web3 Secret Storage v3 (scrypt), readable only by its owner.
 
-A key or password file that others can read is refused, and the node does not start. The
-password comes from CHANDLERY_PASSWORD or from the file `password` next to the key.
+The node refuses to start if other users can read its key file or password file. The
+password comes from the environment variable CHANDLERY_PASSWORD or from the file
+`password` next to the key.
 """
 
 import json
@@ -17,8 +18,9 @@ from chandlery.common.passwords import from_environment, from_file
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, address
 
-# The light scrypt cost (8 MiB) lets the nodes of a local network start in a second.
-# `chandlery keys new` uses the standard cost, for keys that protect value.
+# The two scrypt cost parameters for encrypting keys. The light one (8 MiB) lets the
+# nodes of a local network start within a second. `chandlery keys new` uses the strong
+# one, for keys that control funds.
 LIGHT_SCRYPT_N = 8_192
 STRONG_SCRYPT_N = 262_144
 KEY_FILE = "key.json"
@@ -49,7 +51,9 @@ def save_key(path: Path, key: PrivateKey, password: str, n: int) -> None:
 def create_node_key(
     directory: Path, n: int = LIGHT_SCRYPT_N, key: PrivateKey | None = None
 ) -> PrivateKey:
-    """Write a new key, or a given one, and its password file to a node directory."""
+    """Write an encrypted key and its random password file to a node directory. A new
+    key is generated unless `key` is given.
+    """
     key = key or PrivateKey.generate()
     password = secrets.token_urlsafe(24)
     write_private(directory / PASSWORD_FILE, password.encode() + b"\n")
@@ -71,8 +75,9 @@ def load_node_key(directory: Path) -> PrivateKey:
 
 
 def node_address(directory: Path) -> Address:
-    """Return the address in the key file. The key is only decrypted if the file states
-    no address, as in the files of some other tools. Raises KeyFileError.
+    """Return the node's address from its key file, normally without decrypting the key.
+    The key is decrypted only if the file has no `address` field, which some other tools
+    omit. Raises KeyFileError.
     """
     path = directory / KEY_FILE
     _must_exist(path)
@@ -89,7 +94,8 @@ def load_key(path: Path, password_path: Path | None = None) -> PrivateKey:
     def passwords() -> Iterator[bytes]:
         given = from_environment()
         yield from given or ()
-        # The variable may be for another key, since each node of a network has its own.
+        # Try the password file even if the environment variable is set. The variable
+        # may hold the password of another node's key.
         if password_path is not None and password_path.exists():
             yield from from_file(password_path)
         elif given is None:

@@ -1,14 +1,16 @@
-"""An index of logs by address and topic, which is derived from the block log.
+"""An index of event logs by address and topic, derived from the stored blocks.
 
     index = LogIndex(directory / "blocks", store)
     while index.extend(): ...                      # on one thread, in the background
     for height in index.heights(addresses, topics, first, last): ...   # on any thread
 
-The index names the blocks that may have a matching log, and the caller reads those.
-Each row is one integer: a 31-bit checksum of an address or of a topic with its
-position, followed by a 32-bit height. A collision only costs the read of a block.
-A file that is missing, damaged or of another chain is built again, and until then
-queries scan the blocks that it does not cover.
+A query returns the blocks that may have a matching log, and the caller reads those
+blocks. Each row is one integer: a 31-bit key followed by a 32-bit block height. The key
+is a checksum of an address, or of a topic and its position. A checksum collision only
+causes an unnecessary block read.
+
+The index file is rebuilt if it is missing, damaged or belongs to another chain. For
+blocks that are not indexed yet, a query returns every block that has transactions.
 """
 
 import logging
@@ -43,31 +45,42 @@ HEIGHT_BITS = 32
 HEIGHT_MASK = (1 << HEIGHT_BITS) - 1
 KEY_MASK = (1 << 31) - 1
 ANY_LOG = 0
-"""The key under which every block with a log is listed."""
+"""The index key under which every block that has any log is listed. It serves queries
+that name no address or topic.
+"""
 STEP_BLOCKS = 5_000
 STEP_ENTRIES = 100_000
-"""Approximate limits on the blocks and entries that one transaction indexes."""
+"""Approximate limits on the number of blocks and of index rows that one call of
+`extend` processes.
+"""
 PAGE = 64
-"""Number of heights that a query reads per key at a time."""
+"""Number of block heights that a query fetches from the index at a time for each
+address or topic.
+"""
 
 
 class LogIndex:
-    """The file `logs.db`, next to the block log."""
+    """An index from log addresses and topics to block heights, stored in `logs.db` next
+    to the block database.
+    """
 
     def __init__(self, folder: Path, store: SqliteBlockStore) -> None:
         self._path = folder / FILE
         self._store = store
         self._is_damaged = False
         self.height = self._saved = 0
-        """All blocks up to `height` are indexed; the file records `_saved`."""
+        """All blocks up to `height` are indexed. `_saved` is the indexed height that
+        was last written to the file, which may be lower.
+        """
         try:
             self._open()
         except (StorageFailed, sqlite3.Error) as error:
             self._replace(error)
 
     def extend(self) -> bool:
-        """Index some new blocks and return whether more are left. Raises
-        StorageFailed."""
+        """Index the next batch of blocks, and return whether more blocks remain to be
+        indexed. Raises StorageFailed.
+        """
         if self._is_damaged:
             self.close()
             self._replace("a read or write found it damaged")
@@ -82,8 +95,8 @@ class LogIndex:
             if len(entries) >= STEP_ENTRIES:
                 last = height
                 break
-        # Progress over empty blocks is saved rarely, so that an idle chain seldom
-        # writes.
+        # If the blocks had no logs, save the indexed height only once every STEP_BLOCKS
+        # blocks, so that an idle chain seldom writes to disk.
         if entries or last - self._saved >= STEP_BLOCKS:
             insert = "INSERT OR IGNORE INTO logs SELECT value FROM json_each(?)"
             self._write(insert, entries, last)
@@ -91,7 +104,9 @@ class LogIndex:
         return last < head.height or self._is_damaged
 
     def remove(self, entries: list[int]) -> None:
-        """Delete pruned blocks' rows (see `entries_of`). Raises StorageFailed."""
+        """Delete the index rows of pruned blocks. `entries` are the rows as
+        `entries_of` computes them. Raises StorageFailed.
+        """
         if entries:
             delete = "DELETE FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
             self._write(delete, entries, self.height)
@@ -103,9 +118,11 @@ class LogIndex:
         first: int,
         last: int,
     ) -> Iterator[int]:
-        """Yield the heights from `first` to `last`, in ascending order, that may have a
-        log from one of the addresses with one of the topics at each position. An empty
-        collection matches anything.
+        """Yield the heights of the blocks from `first` to `last` that may have a
+        matching log, in ascending order.
+
+        A log matches if it comes from one of `addresses` and each of its topics is in
+        the corresponding element of `topics`. An empty collection matches anything.
         """
         groups = [
             {crc32(item, position) & KEY_MASK for item in group}
@@ -118,7 +135,7 @@ class LogIndex:
             except FileDamaged:
                 self._is_damaged = True
                 break
-            if self.height < reached:  # the file was replaced during the query
+            if self.height < reached:  # The index was reset during this query.
                 break
             yield from found
             first = reached + 1
@@ -133,10 +150,13 @@ class LogIndex:
     def _page(
         self, groups: list[set[int]], first: int, last: int
     ) -> tuple[list[int], int]:
-        """Return the first heights that match a key in every group, and the height up
-        to which that list is complete. The rarest group is scanned and the others are
-        probed, so a frequent address or event costs one page rather than one row per
-        block.
+        """Return the next batch of matching block heights, and the height up to which
+        the search got.
+
+        Each group holds the index keys of one filter condition, and a block must match
+        a key from every group. Candidates come from the group with the fewest matches,
+        and are then looked up in the other groups. This avoids reading a row per block
+        for a very common address or topic.
         """
         pages = [self._listed(keys, first, last) for keys in groups]
         heights, reached = max(pages, key=lambda page: (page[1], -len(page[0])))
@@ -148,7 +168,9 @@ class LogIndex:
         return sorted(heights), reached
 
     def _listed(self, keys: set[int], first: int, last: int) -> tuple[set[int], int]:
-        """Return the first PAGE heights under any key, and the last height covered."""
+        """Return up to PAGE of the lowest block heights that are indexed under any of
+        `keys`. Also return the height up to which the search got.
+        """
         query = "SELECT entry FROM logs WHERE entry BETWEEN ? AND ? ORDER BY 1 LIMIT ?"
         heights: set[int] = set()
         for key in keys:
@@ -161,8 +183,10 @@ class LogIndex:
         return heights, last
 
     def _write(self, statement: str, entries: list[int], height: int) -> None:
-        """Write all entries in one statement, because each statement has to reacquire
-        the GIL. They are sorted so that no page is written twice.
+        """Insert or delete index rows with `statement`, and save the indexed height.
+
+        All rows go into one SQL statement, because Python must reacquire the GIL after
+        each statement. The rows are sorted so that no database page is written twice.
         """
         progress = "INSERT OR REPLACE INTO progress VALUES (?, ?)"
         try:
@@ -196,15 +220,17 @@ class LogIndex:
 
 
 def entries_of(height: int, receipts: Iterable[bytes]) -> list[int]:
-    """Return the index rows for a block's receipts.
+    """Return the index rows for a block's encoded receipts.
 
-    The receipts come from an executor, so they are scanned without validation, which is
-    several times faster than decoding them.
+    The RLP is scanned without validation, which is several times faster than decoding
+    it. This is safe because the node's own executor produced the receipts.
     """
     keys = set()
     for raw in receipts:
-        at = _payload(raw, int(raw[0] < 0xC0))[0] + 1  # skips the type and the status
-        at = _payload(raw, at)[1] + 3 + BLOOM_BYTES  # skips the gas and the bloom
+        # Skip the receipt's type byte and status.
+        at = _payload(raw, int(raw[0] < 0xC0))[0] + 1
+        # Skip the cumulative gas and the Bloom filter.
+        at = _payload(raw, at)[1] + 3 + BLOOM_BYTES
         at, end = _payload(raw, at)
         while at < end:
             start, at = _payload(raw, at)

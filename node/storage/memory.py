@@ -1,9 +1,9 @@
 """In-memory versions of the block store and the safety log, for tests and the
 simulator.
 
-They give the same guarantees within one process: a node is restarted by creating a new
-driver with the same objects. `failure`, if set, is raised by every durable write before
-anything changes.
+To simulate a restart, create a new node with the same store objects. To simulate a disk
+error, set a store's `failure` attribute. Every durable write then raises that exception
+and changes nothing.
 """
 
 from collections.abc import Iterator, Sequence
@@ -29,7 +29,7 @@ from chandlery.node.storage.safety_log import (
 
 
 class MemoryBlockStore:
-    """`node.driver.ports.BlockStore` in dictionaries."""
+    """An in-memory implementation of the `BlockStore` interface."""
 
     oldest = 1
 
@@ -98,7 +98,9 @@ class MemoryBlockStore:
             self._locations[transaction_hash] = (height, position)
 
     def flush(self) -> None:
-        """Do nothing, because blocks are indexed as soon as they are staged."""
+        """Do nothing, because this store has no disk to write its transaction
+        index to.
+        """
 
     def staged_blocks(self) -> int:
         return 0
@@ -143,9 +145,10 @@ class MemoryBlockStore:
 
 
 class MemorySafetyLog:
-    """`node.driver.ports.SafetyLog` in memory, in the real format.
+    """An in-memory record of what a validator has signed, in the same byte format as
+    the safety log file.
 
-    `data` outlives the log like a file: pass it to the log of the restarted node.
+    `data` plays the role of the file. To simulate a restart, pass it to a new instance.
     """
 
     def __init__(self, binding: Binding, data: bytearray | None = None) -> None:
@@ -161,7 +164,9 @@ class MemorySafetyLog:
             self._state = state_of(scanned.payloads)
 
     def load(self) -> SafetyState:
-        """Return the log's state; `can_sign` is False if it belongs to another node."""
+        """Return what the validator has signed. The result's `can_sign` is False if the
+        log belongs to another node.
+        """
         return self._state
 
     def append(self, records: Sequence[SafetyRecord]) -> None:

@@ -1,28 +1,33 @@
-"""The safety log: a durable record of what this validator signed, written before
-signing.
+"""The safety log: a durable record of the consensus messages that a validator signs.
 
-`init` creates it for one block store, validator and chain; nothing else does. If the
-log is missing or belongs to another node, the node follows without signing. Once the
-file has grown, records of older heights are dropped by rewriting it at the first record
-of a new height (new file, fsync, rename, fsync of the folder), since a validator never
-signs for an older height again.
+Each record is written before the message is signed, so that the validator never signs a
+conflicting message after a restart. A log belongs to one block store, validator and
+chain, and a node never silently replaces it. If the log is missing or belongs to
+another node, the node follows the chain without signing.
+
+A validator never signs for an older height again, so old records can be dropped. Once
+the file is large, it is rewritten at the first record of a new height (new file, fsync,
+rename, fsync of the folder).
 
 The file is a header, then checksummed records:
 
     header  MAGIC | identity (16) | validator (20) | genesis hash (32) | checksum (16)
     record  payload length (4) | length check (4) | payload | checksum (16)
 
-Checksums are blake2b chained over the one before (the header's is the first), so that
-records cannot be reordered, dropped from the middle or taken from another log.
+Each BLAKE2b checksum also covers the previous checksum, starting with the header's.
+Records therefore cannot be reordered, removed from the middle or copied from another
+log.
 
-A crash while appending leaves an incomplete last record, which is dropped, since
-nothing was done on its basis. Any other invalid record is corruption, and the log is
-refused: the node could contradict a forgotten signature. The two are distinguished as
-follows. An interrupted append ends before its record does, or in bytes that were never
-written: zeros from within the record to the end of the file, including its checksum or
-starting at a sector boundary. (One append may contain several records.) A complete
-record with a wrong checksum was changed later. The length has its own check, because a
-flipped bit in it would make the rest of the log look like an interrupted append.
+A crash during an append leaves an incomplete last record. That record is dropped, which
+is safe because its message was never signed. Any other invalid record is corruption.
+The log is then refused, because the node could contradict a signature that it forgot.
+
+An append, which may hold several records, counts as interrupted in two cases. Either
+the file ends before the record does, or the file is all zeros from inside the record to
+its end. Those zeros must cover the record's checksum or start at a sector boundary. A
+complete record with a wrong checksum counts as corruption. The length has its own
+check, because a flipped bit there would make the rest of the log look like an
+interrupted append.
 """
 
 import errno
@@ -49,14 +54,19 @@ SECTOR_BYTES = 512
 
 
 class SafetyLogCorrupt(Exception):
-    """The log is corrupt: the node must not sign and does not start."""
+    """The validator's record of signed messages is corrupt. The node refuses to start,
+    because it could sign a conflicting message.
+    """
 
     exit_code = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """The node, validator and chain that a log belongs to, as in its header."""
+    """Identifies the owner of a safety log: the block store's random id, the
+    validator's address and the chain's genesis hash. The log's header holds these
+    values.
+    """
 
     identity: bytes
     validator: Address
@@ -65,7 +75,9 @@ class Binding:
 
 @dataclass(frozen=True, slots=True)
 class Scanned:
-    """A parsed log. Any bytes after `length` are from an interrupted append."""
+    """The parsed content of a safety log file. `length` is the size of its valid part.
+    Any later bytes are left over from an interrupted append.
+    """
 
     binding: Binding
     payloads: tuple[bytes, ...]
@@ -74,14 +86,18 @@ class Scanned:
 
 
 def encode_header(binding: Binding) -> tuple[bytes, bytes]:
-    """Return the header and its checksum, to which the first record is chained."""
+    """Return the encoded file header and its checksum. The first record's checksum is
+    computed from that checksum.
+    """
     body = MAGIC + binding.identity + binding.validator + binding.genesis_hash
     checksum = _checksum(body)
     return body + checksum, checksum
 
 
 def encode_records(payloads: Iterable[bytes], checksum: bytes) -> tuple[bytes, bytes]:
-    """Return the encoded records, chained to `checksum`, and the last checksum."""
+    """Encode records for appending to the log. `checksum` is that of the preceding
+    record or header. Return the encoded bytes and the checksum of the last new record.
+    """
     parts = []
     for payload in payloads:
         size = len(payload).to_bytes(4, "big")
@@ -92,7 +108,9 @@ def encode_records(payloads: Iterable[bytes], checksum: bytes) -> tuple[bytes, b
 
 
 def scan(data: bytes, name: str) -> Scanned:
-    """Read a whole log. Raises SafetyLogCorrupt, naming the log and the position."""
+    """Parse and verify the content of a safety log file. Raises SafetyLogCorrupt, whose
+    message includes `name` and the byte offset of the damage.
+    """
     header, checksum = data[:HEADER_BYTES], data[HEADER_BYTES - CHECKSUM_BYTES :]
     body, checksum = header[:-CHECKSUM_BYTES], checksum[:CHECKSUM_BYTES]
     if len(header) < HEADER_BYTES or _checksum(body) != checksum:
@@ -115,7 +133,9 @@ def scan(data: bytes, name: str) -> Scanned:
 
 
 def _payload_size(data: bytes, at: int, checksum: bytes, name: str) -> int:
-    """Return the length of the record at `at`, or -1 if its frame was never written."""
+    """Return the payload length of the record at offset `at`, or -1 if an interrupted
+    append left its length field incomplete.
+    """
     frame = data[at : at + FRAME_BYTES]
     written = len(data.rstrip(b"\0"))
     if len(frame) < FRAME_BYTES or written <= at:
@@ -173,7 +193,9 @@ FORBIDDEN = b"\x02"
 
 
 class FileSafetyLog:
-    """`node.driver.ports.SafetyLog` in one append-only file."""
+    """A validator's record of signed consensus messages, kept in one append-only file.
+    It implements the `SafetyLog` interface.
+    """
 
     def __init__(
         self,
@@ -182,11 +204,13 @@ class FileSafetyLog:
         files: Files = SYSTEM_FILES,
         compact_bytes: int = COMPACT_BYTES,
     ) -> None:
-        """Read the log at `path` and truncate an interrupted append.
+        """Open the log at `path`, and remove any incomplete record that a crash left at
+        its end.
 
-        A missing or foreign log is left unchanged, and `load` then reports that it
-        cannot sign. Once the file exceeds `compact_bytes`, older heights are dropped.
-        Raises SafetyLogCorrupt.
+        If the file is missing or belongs to another node, nothing is changed, and
+        `load` reports that the validator cannot sign. Once the file exceeds
+        `compact_bytes`, a later append drops the records of older heights. Raises
+        SafetyLogCorrupt.
         """
         self._path = path
         self._compact_bytes = compact_bytes
@@ -220,7 +244,9 @@ class FileSafetyLog:
             files.sync_folder(path.parent)
 
     def load(self) -> SafetyState:
-        """Return the log's state; `can_sign` is False if it is missing or foreign."""
+        """Return what the validator has signed. The result's `can_sign` is False if the
+        log is missing or belongs to another node.
+        """
         return self._state
 
     def append(self, records: Sequence[SafetyRecord]) -> None:
@@ -245,8 +271,12 @@ class FileSafetyLog:
             self._state = SafetyState(self._state.records, height)
 
     def begin_anew(self, height: int) -> None:
-        """Drop the prepared block at this height after a recovery from a lost quorum,
-        since it can no longer be finalized. The record of what was signed is kept.
+        """Release the validator from the block that it had prepared (voted to commit)
+        at `height`.
+
+        Call this when the chain is restarted with fewer validators because too many
+        keys were lost. That block can then no longer be finalized. The records of the
+        signed messages are kept, so the validator still cannot contradict them.
         """
         signed = [r for r in self._state.records if r.height == height]
         if not signed:
@@ -289,7 +319,8 @@ class FileSafetyLog:
             try:
                 _write(self._files, self._file, data, self._length)
             except OSError:
-                # There may be space later: the next append starts at the same position.
+                # Remove the partly written data, so that the append can be retried once
+                # the disk has space.
                 self._files.truncate(self._file, self._length)
                 raise
         with _Translated(self._path, may_be_full=False):
@@ -325,7 +356,9 @@ class FileSafetyLog:
 
 
 def state_of(payloads: Sequence[bytes]) -> SafetyState:
-    """Return a log's state: the records of its newest height and its signing ban."""
+    """Decode a log's record payloads. The result holds the messages signed at the
+    newest height, and the height up to which signing is forbidden.
+    """
     sign_above, records = 0, list[SafetyRecord]()
     for payload in payloads:
         kind, content = payload[:1], payload[1:]
@@ -339,7 +372,7 @@ def state_of(payloads: Sequence[bytes]) -> SafetyState:
 
 
 def forbidden(height: int) -> bytes:
-    """Return the payload that forbids signing up to a height."""
+    """Return the payload of a log record that forbids signing at `height` and below."""
     return FORBIDDEN + height.to_bytes(8, "big")
 
 
@@ -351,8 +384,9 @@ def _write(files: Files, file: int, data: bytes, at: int) -> None:
 
 
 class _Translated:
-    """Converts OSError into DiskFull if the write can be retried, else into
-    StorageFailed."""
+    """A context manager that converts OSError into a storage error: DiskFull if the
+    disk is full and the write can be retried, otherwise StorageFailed.
+    """
 
     def __init__(self, path: Path, may_be_full: bool = True) -> None:
         self._path = path

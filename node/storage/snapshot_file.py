@@ -3,10 +3,11 @@
     file    MAGIC | file length (8) | SHA-256 of all frames (32) | frame...
     frame   length (4) | zlib(RLP [kind, content])
 
-The first frame is the manifest. Chunks of the state follow, and then batches of blocks
-in ascending order; the last block is the one whose state the snapshot has. The length
-and the checksum detect accidents. They do not make a file trustworthy, which is why
-`node.app.restore` verifies all of its content against the genesis file.
+The first frame is the manifest. Chunks of the account state follow, and then batches of
+blocks in ascending order. The state is the one after the last of these blocks.
+
+The length and the checksum detect only accidental damage. To detect forgery,
+`node.app.restore` verifies the whole content against the genesis file.
 """
 
 import fcntl
@@ -29,20 +30,24 @@ FORMAT_NAME = b"chandlery snapshot "
 MAGIC = FORMAT_NAME + b"1\n"
 HEADER_BYTES = len(MAGIC) + 8 + 32
 MAX_FRAME_BYTES = 1 << 30
-"""Maximum size of a frame, also after decompression; a frame has at least one block."""
+"""Maximum size of one frame of a snapshot file, before and after decompression. It is
+large because a block is never split across frames.
+"""
 COMPRESSION = 1
 MANIFEST, STATE, BLOCKS = b"manifest", b"state", b"blocks"
 
 
 class SnapshotInvalid(Exception):
-    """The file cannot be used; the message names the cause."""
+    """The snapshot file cannot be used. The message gives the cause."""
 
     exit_code = 1
 
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """The chain of a snapshot, and the block whose state it has."""
+    """Identifies a snapshot: its chain's genesis hash, and the height and hash of the
+    block whose state it contains.
+    """
 
     genesis_hash: Hash32
     height: int
@@ -50,14 +55,19 @@ class Manifest:
 
 
 class StatePart(NamedTuple):
-    """A chunk of the state (`node.execution.chunks`)."""
+    """One chunk of the account state in a snapshot, in the format of
+    `node.execution.chunks`.
+    """
 
     accounts: bytes
     codes: Sequence[bytes]
 
 
 class BlockRecord(NamedTuple):
-    """An encoded block; `validators` holds the next set's concatenated addresses."""
+    """One encoded block in a snapshot, with its commit certificate and receipts.
+    `validators` holds the concatenated addresses of the validators that sign the next
+    block.
+    """
 
     block: bytes
     certificate: bytes
@@ -78,7 +88,7 @@ def write_snapshot(path: Path, manifest: Manifest, parts: Iterable[Part]) -> Non
         except BlockingIOError:
             raise StorageFailed(f"another process is writing {path}") from None
         try:
-            file.truncate()  # a killed process may have left the file
+            file.truncate()  # Discard data that a killed process may have left.
             file.write(bytes(HEADER_BYTES))
             for frame in _frames(manifest, parts):
                 checksum.update(frame)
@@ -111,8 +121,9 @@ def _frame(kind: bytes, content: rlp.Item) -> bytes:
 
 
 class SnapshotReader:
-    """An open snapshot whose length and checksum are correct. Raises
-    SnapshotInvalid."""
+    """Reads a snapshot file. The constructor verifies the file's length and checksum,
+    and raises SnapshotInvalid if either is wrong.
+    """
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -136,7 +147,9 @@ class SnapshotReader:
         return 100 * self._file.tell() // self._length
 
     def parts(self) -> Iterator[Part]:
-        """Yield the frames after the manifest. Raises SnapshotInvalid."""
+        """Yield the snapshot's state chunks and block batches in file order. Raises
+        SnapshotInvalid.
+        """
         while self._file.tell() < self._length:
             try:
                 yield _part(*self._read())

@@ -1,4 +1,6 @@
-"""The real clock, worker threads and durable file operations that the driver uses."""
+"""The clock, worker threads and file operations of a real node. Simulations replace
+these with fakes.
+"""
 
 import asyncio
 import contextlib
@@ -18,11 +20,13 @@ T = TypeVar("T")
 _Call: TypeAlias = (
     "tuple[Callable[[], Any], asyncio.AbstractEventLoop, asyncio.Future[Any]]"
 )
-"""A function to run, with the event loop and the future that await its result."""
+"""A job for a worker thread: the function to run, the caller's event loop, and the
+future that receives the result.
+"""
 
 
 class SystemClock:
-    """The `node.driver.ports.Clock` that reads the system clock."""
+    """The implementation of the `Clock` interface that reads the system clock."""
 
     def monotonic_ms(self) -> int:
         return time.monotonic_ns() // 1_000_000
@@ -32,18 +36,19 @@ class SystemClock:
 
 
 def name_thread(name: str) -> None:
-    """Name the calling thread for system tools (on Linux, 15 characters; no effect
-    elsewhere), so that profiles by thread are readable."""
+    """Set the calling thread's name as profilers and other system tools show it. Linux
+    truncates the name to 15 characters. On other systems this has no effect.
+    """
     comm = Path(f"/proc/self/task/{threading.get_native_id()}/comm")
     with contextlib.suppress(OSError):
         comm.write_text(name)
 
 
 class ThreadOffload:
-    """A worker thread that runs submitted calls in order.
+    """A worker thread that runs submitted functions in order.
 
-    Each block needs several calls, and a call here has half the overhead of one through
-    a ThreadPoolExecutor.
+    It has half the overhead per call of a ThreadPoolExecutor, which matters because
+    every block needs several calls.
     """
 
     def __init__(self, name: str) -> None:
@@ -54,7 +59,7 @@ class ThreadOffload:
         self._worker.start()
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Run the work on the thread; await its result."""
+        """Run `work` on the worker thread, and return an awaitable for its result."""
         if self._is_closed:
             raise RuntimeError(f"the thread {self._name!r} has ended")
         loop = asyncio.get_running_loop()
@@ -75,9 +80,11 @@ class ThreadOffload:
             if result.cancelled():
                 continue
             found, error = _outcome(work)
-            with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
+            # The event loop may be closed by now.
+            with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(_settle, result, found, error)
-            # Release these references now rather than when the next call arrives.
+            # Drop the references to the finished job, so that its data is freed while
+            # the thread waits for the next job.
             del call, work, loop, result, found, error
 
 
@@ -85,14 +92,14 @@ def _outcome(work: Callable[[], T]) -> tuple[T | None, BaseException | None]:
     """Run the work and return (result, None) or (None, exception)."""
     try:
         return work(), None
-    except BaseException as raised:  # re-raised in the awaiting task
+    except BaseException as raised:  # The task that awaits the result re-raises this.
         return None, raised
 
 
 def _settle(
     result: "asyncio.Future[Any]", found: object, error: BaseException | None
 ) -> None:
-    if result.done():  # cancelled
+    if result.done():  # The caller has cancelled the future.
         return
     if error is None:
         result.set_result(found)
@@ -101,7 +108,10 @@ def _settle(
 
 
 def thread_lanes() -> tuple[Lanes, Callable[[], None]]:
-    """Start one thread per lane, and return the lanes and a function to stop them."""
+    """Start the node's four worker threads: for block execution, disk writes,
+    transaction admission and background work. Return them with a function that stops
+    them.
+    """
     names = ("executor", "disk", "admission", "background")
     threads = [ThreadOffload(name) for name in names]
 
@@ -114,11 +124,12 @@ def thread_lanes() -> tuple[Lanes, Callable[[], None]]:
 
 
 class Files(Protocol):
-    """The file operations that durability depends on, as an interface.
+    """An interface for the file operations on which durability depends.
 
-    `SystemFiles` uses the operating system; simulations use files that lose, tear and
-    refuse writes (`node.simulation.machine.disk`). Descriptors are numbers, errors are
-    OSError.
+    `SystemFiles` implements it with the operating system. Simulations use an
+    implementation that loses, tears and refuses writes
+    (`node.simulation.machine.disk`). Open files are identified by integer descriptors,
+    and failures raise OSError.
     """
 
     def read(self, path: Path) -> bytes:
@@ -172,7 +183,8 @@ class SystemFiles:
         os.ftruncate(file, length)
 
     def sync(self, file: int) -> None:
-        if sys.platform == "darwin":  # on macOS, fsync only reaches the drive's cache
+        # On macOS, a plain fsync does not flush the drive's own cache.
+        if sys.platform == "darwin":
             fcntl.fcntl(file, fcntl.F_FULLFSYNC)
         else:
             os.fdatasync(file)
