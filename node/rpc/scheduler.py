@@ -26,8 +26,9 @@ SLICE_S = 0.001
 consensus vote takes about the same time.
 """
 MIN_SHARE = 1 / 3
-"""JSON-RPC requests may use at least this fraction of the previous event loop
-iteration's duration, so that they are not starved when iterations are long.
+"""When event loop iterations are long, the time budget for JSON-RPC requests grows to
+this fraction of the previous iteration's duration, so that requests are not starved.
+Durations above INTERVAL_S count as INTERVAL_S.
 """
 REQUESTS_PER_SLICE = 16
 """Maximum number of requests that are started in one time slice of SLICE_S seconds.
