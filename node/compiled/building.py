@@ -31,7 +31,8 @@ from chandlery.node.compiled.preparing import prepared
 CHECKING = (
     "--config-file=",
     "--follow-imports=silent",
-    # Other packages' types stay unknown, so the code works with any version of them.
+    # Hide third-party packages from mypyc, so that the compiled code does not depend on
+    # their installed versions.
     "--no-site-packages",
     "--ignore-missing-imports",
 )
@@ -68,12 +69,12 @@ class NotCompiled(Exception):
 
 
 def build(files: dict[str, bytes], place: Path, say: Callable[[str], None]) -> bool:
-    """Compile `files` into the directory `place`, and delete builds of other sources.
+    """Compile the sources `files` into the directory `place`, and delete older builds.
 
     Return True if a working build already existed. Raises NotCompiled or OSError.
     """
     if place.is_dir():
-        with suppress(NotCompiled):  # A damaged build is replaced.
+        with suppress(NotCompiled):  # If the existing build fails to load, rebuild it.
             _try(place)
             return True
     compiler = _compiler()
@@ -165,7 +166,10 @@ def _compile(
 
 
 def _run(command: Sequence[str], folder: Path) -> str:
-    """Run a command and return its output. Raises NotCompiled with its first error."""
+    """Run a command and return its standard output.
+
+    If the command fails, raise NotCompiled with the first error line that it printed.
+    """
     ended = subprocess.run(
         command, cwd=folder, capture_output=True, text=True, errors="replace"
     )

@@ -43,9 +43,10 @@ MODULES_BY_PACKAGE = {
     "node.transport": "frames mesh peer",
     "node.txpool": "pool queues",
 }
-"""The modules to compile, by package: those that every block or transaction passes
-through. The on-disk stores and logs stay interpreted. So does request handling, as in
-the centralized baseline.
+"""The modules that mypyc compiles, by package. They are the ones that every block or
+transaction passes through. On-disk storage is not compiled. Neither is request
+handling, which is also interpreted in the centralized shop that benchmarks compare
+with.
 """
 MODULES = tuple(
     f"chandlery.{room}.{name}"
@@ -119,8 +120,8 @@ class CompiledModules:
 def use_compiled() -> bool:
     """Enable the compiled modules if a build exists, and return whether they are used.
 
-    Compiled and interpreted modules are never mixed: if one has already been imported
-    from source, the others are too.
+    If any module in MODULES has already been imported from source, the build is not
+    loaded. That avoids mixing compiled and interpreted versions of these modules.
     """
     if os.environ.get(SWITCH) or any(name in sys.modules for name in MODULES):
         return is_compiled()
@@ -134,11 +135,15 @@ def use_compiled() -> bool:
 
 
 def load(place: Path) -> None:
-    """Enable the build in `place`. Raises ImportError, without side effects."""
+    """Make imports use the compiled modules in the directory `place`.
+
+    If the build is unusable, raise ImportError and leave the import system unchanged.
+    """
     finder = CompiledModules(place)
     if not is_whole(place):
         raise ImportError(f"{place} is missing or damaged")
-    # The compiled modules need this package, which may be uninstalled.
+    # Fail early if mypy_extensions, which the compiled modules import, is not
+    # installed.
     import_module("mypy_extensions")
     sys.meta_path.insert(0, finder)
     try:

@@ -1,16 +1,17 @@
 """Rewrites a module's source so that it behaves the same after mypyc compiles it.
 
-- Coroutines stay interpreted, and compiled code calls them. Coroutines compiled by
-  mypyc 2.4 share the exception that is being handled, so after an `await` in a
-  `finally` block, one may lose its own exception or raise another's.
-- Dataclasses always become C structs; otherwise `==` would compare identities. Plain
-  dataclasses get an explicit `__init__`, because the generated one would be
-  interpreted. They are not frozen at run time; mypy has already ruled out assignments.
-- Upper-case names become `Final`, so that compiled code need not look them up. Decimal
-  literals are exempt, because they are the limits that tests lower.
+- Coroutines stay interpreted, and compiled code calls them. In mypyc 2.4, compiled
+  coroutines share one "current exception". After an `await` in a `finally` block, a
+  coroutine could therefore lose its own exception or raise another coroutine's.
+- Dataclasses always become native (C struct) classes; otherwise `==` would compare
+  identities. Simple dataclasses get an explicit `__init__`, because the generated one
+  would be interpreted. They are not frozen at run time, since mypy already rejects
+  assignments to their fields.
+- Upper-case names become `Final`, so that compiled code need not look them up.
+  Constants that are plain decimal numbers are exempt, because tests patch them.
 - Other classes with a base class (errors, enums, protocols) stay Python classes.
-- Slice bounds may not call functions with side effects, because some bounds are
-  evaluated twice: `rest[os.write(file, rest) :]` would write twice.
+- Slice bounds may not call functions with side effects, because mypyc evaluates some
+  bounds twice: `rest[os.write(file, rest) :]` would write twice.
 
 Line numbers are preserved, so tracebacks match the source. This module does no I/O.
 """
@@ -33,10 +34,11 @@ WITHOUT_EFFECT = "len", "max", "min"
 
 
 def prepared(source: str, path: str) -> str:
-    """Return the source text to give to mypyc.
+    """Return the rewritten source text that mypyc should compile.
 
-    Raises ValueError for unsupported code, or if a blank line that `ruff format` puts
-    around classes and after the module docstring is missing.
+    Raises ValueError for unsupported code. The rewrite puts extra code on the blank
+    lines around classes and after the module docstring, so it also raises ValueError if
+    one of those blank lines is missing.
     """
     tree, copy = ast.parse(source), _Copy(source)
     copy.fill(_after(tree.body[0]), IMPORTS)
@@ -77,7 +79,8 @@ class _Copy:
             raise ValueError(f"the class {item.name} has another decorator")
         if item.name in SUBCLASSED:
             self.fill(item.lineno - 1 - len(item.decorator_list), OPEN)
-            # Without `__slots__`, a subclass would hide these fields.
+            # Declare the fields in `__slots__`. Otherwise a dataclass subclass would
+            # create its own slots, which would hide the compiled fields.
             slots = tuple(_annotated(item, is_shared=False))
             self.lines.append(f"setattr({item.name}, '__slots__', {slots})")
         elif bases - {"Generic"}:
@@ -96,11 +99,14 @@ class _Copy:
         body = "; ".join(f"self.{field} = {field}" for field in fields) or "pass"
         self.fill(_after(item), f"    def __init__({parameters}) -> None: {body}")
         self.lines[item.lineno - 1] = "" if item.bases else f"@{decorator}"
-        if item.bases:  # mypyc's own dataclass support fails with Generic.
+        # For a Generic class, apply `dataclass` at run time, because mypyc's own
+        # dataclass support fails on such classes.
+        if item.bases:
             names = dict.fromkeys(fields)
             self.lines.append(f"setattr({name}, '__annotations__', {names})")
             self.lines.append(f"{decorator}({name})")
-        for shared in _annotated(item, is_shared=True):  # mypyc treats these as fields.
+        # mypyc wrongly treats ClassVars as dataclass fields, so remove them.
+        for shared in _annotated(item, is_shared=True):
             self.lines.append(f"del vars({name})['__dataclass_fields__'][{shared!r}]")
 
     def leave_interpreted(self, item: ast.AsyncFunctionDef, owner: str) -> None:
