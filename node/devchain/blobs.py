@@ -26,15 +26,15 @@ BLOB_BYTES = 131_072
 POINT_BYTES = 48
 CELLS = 128
 MAX_BLOBS = 32
-"""Maximum number of blobs in a request. No block holds this many, so larger requests
-are rejected before the slow proof checks.
+"""Maximum number of blobs in one JSON-RPC request. The limit exceeds what a block can
+hold, and it rejects oversized requests before the slow proof checks.
 """
 PREFIX = bytes((BLOB,))
 PARTS = 3
 VERSION = b"\x01"
 """The sidecar version byte, which marks blobs with cell proofs (EIP-7594)."""
 LIST = 0xC0
-"""The lowest first byte of an RLP list."""
+"""An RLP item is a list if its first byte is at least this value."""
 
 
 class BlobsRefused(ValueError):

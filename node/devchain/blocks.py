@@ -21,14 +21,14 @@ BLOB_BASE_COST = 2**13
 """The reserve price of one blob, in units of execution gas (EIP-7918)."""
 
 Step = tuple[str, Any]
-"""One change to the chain, as a kind and its content:
+"""One recorded change to a dev chain, as a (kind, content) pair:
 
-    "block"      a Block
-    "skip"       (last height, seconds between blocks)
+    "block"      the mined Block
+    "skip"       (last height, seconds between blocks) of a series of empty blocks
     "edit"       the account overrides by address
     "chain_id"   the new chain id
-    "rewind"     (height, mark)
-    "base"       (old ForkBase, new ForkBase)
+    "rewind"     (height, state snapshot id) to go back to
+    "base"       (old ForkBase, new ForkBase), when the starting block changes
 """
 
 
@@ -36,14 +36,16 @@ Step = tuple[str, Any]
 class Sealed(BlockAndReceipts):
     """A mined block with its transaction hashes and senders.
 
-    `mark` identifies the executor's state just before the block.
+    `mark` is the id of the executor's state snapshot from just before the block.
     """
 
     hashes: tuple[Hash32, ...]
     senders: tuple[Address, ...]
     mark: int
     skipped: SkippedBlocks | None = None
-    """The run of skipped empty blocks that this block belongs to, if any."""
+    """Set if this block is one of a long series of empty blocks that were added to the
+    chain without being executed. It describes that series.
+    """
 
     @classmethod
     def of(
@@ -53,7 +55,10 @@ class Sealed(BlockAndReceipts):
         receipts: tuple[bytes, ...],
         mark: int,
     ) -> "Sealed":
-        """Wrap a block whose transactions were executed on the state at `mark`."""
+        """Create the record of an executed block.
+
+        `mark` is the id of the executor's state snapshot from just before the block.
+        """
         infos = executor.recover(block.transactions)
         hashes = tuple(info.hash for info in infos)
         senders = tuple(at.sender for at in infos if not isinstance(at, TxError))
@@ -61,11 +66,11 @@ class Sealed(BlockAndReceipts):
 
 
 class MinedBlocks(list[Sealed]):
-    """All blocks of a dev chain, indexed by height, hash and transaction.
+    """All blocks of a dev chain, indexed by height, block hash and transaction hash.
 
     The first block is the genesis or the forked block. Change the list only through
-    `add` and `cut`. A run of skipped blocks is represented by its last block; `at` and
-    `number_of` find the others too.
+    `add` and `cut`. Of a long series of empty blocks (`SkippedBlocks`), the list stores
+    only the last block. `at` and `number_of` find the other blocks of the series too.
     """
 
     def __init__(self, first: Iterable[Sealed]) -> None:
@@ -86,7 +91,9 @@ class MinedBlocks(list[Sealed]):
         return number if run is None else run.number_of(digest)
 
     def run_of(self, digest: Hash32) -> SkippedBlocks | None:
-        """Return the skipped run that contains this block before its end, if any."""
+        """Return the series of skipped empty blocks that contains the block with hash
+        `digest`. Return None if there is none, or if the block is the series' last.
+        """
         runs = (run for run in self._runs if run.number_of(digest) is not None)
         return next(runs, None)
 
@@ -144,8 +151,9 @@ def _height(sealed: Sealed) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """A block that is ready to be built: its parent state's mark and the selected
-    transactions.
+    """The inputs for building the next block, including the selected transactions.
+
+    `mark` is the id of the state snapshot on which the block will be built.
     """
 
     mark: int
@@ -153,7 +161,7 @@ class Draft:
     chosen: Selection
     senders: tuple[Address, ...]
     build: partial[BuiltBlock]
-    """Builds the block when called, using the executor's `build`."""
+    """A function that executes the selected transactions and returns the new block."""
 
     def block(self, built: BuiltBlock) -> Block:
         """Return the built block, without decoding its transactions again."""
@@ -175,12 +183,16 @@ class Environment:
     next_prev_randao: Hash32 | None = None
     chain_id: int = 0
     waived_base_fee: int | None = None
-    """The base fee to restore once no zero-fee transaction is pending."""
+    """The normal base fee, saved while the base fee is held at zero for a free
+    transaction. It is restored when no free transaction is pending.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class DevRules(HeaderRules):
-    """The header rules of a dev chain, which add blobs and a base fee override."""
+    """The rules for a dev chain's block headers. Unlike the standard rules, they
+    support blobs and let the user set the next block's base fee.
+    """
 
     next_base_fee: int | None = None
     fork: Hardfork = Hardfork.PRAGUE
@@ -195,8 +207,8 @@ class DevRules(HeaderRules):
     def excess_blob_gas_after(self, parent: Header) -> int:
         """Return the next block's excess blob gas (EIP-4844).
 
-        From Osaka on, it does not fall while the blob fee is below its reserve price
-        (EIP-7918).
+        From the Osaka hard fork on, the excess does not decrease while the blob fee is
+        below the reserve price of EIP-7918.
         """
         blobs = BlobRules.of(self.fork)
         used, target = parent.blob_gas_used, blobs.target * GAS_PER_BLOB
@@ -212,7 +224,7 @@ class DevRules(HeaderRules):
 
 
 class ChainPosition(NamedTuple):
-    """A position in the chain: its height, executor state mark and chain id."""
+    """A point in the chain's history: block height, state snapshot id and chain id."""
 
     height: int
     mark: int
@@ -220,15 +232,18 @@ class ChainPosition(NamedTuple):
 
 
 class ForkBase(NamedTuple):
-    """A dev chain's starting block, with the states and blocks built on it.
+    """A dev chain's starting block, with the executor and the blocks built on it.
 
-    A reset can switch the chain to another base and back.
+    The starting block is a genesis block or a block forked from another chain.
+    `anvil_reset` can replace the chain's ForkBase with a new one.
     """
 
     genesis: Genesis
     executor: DevExecutor
     forked: Header | None
-    """A stand-in header for the forked block; None if the chain is not a fork."""
+    """The header of the block at which another chain was forked; None if this chain
+    starts from its own genesis.
+    """
     sealed: MinedBlocks
     first: ChainPosition
     first_environment: Environment
@@ -241,10 +256,10 @@ class ForkBase(NamedTuple):
         forked: Header | None = None,
         replayed: Sealed | None = None,
     ) -> "ForkBase":
-        """Create a base at the genesis or at the `forked` block.
+        """Create a ForkBase that starts at the `forked` block, or else at the genesis.
 
-        For a fork at a transaction, `replayed` is the partial block that ends with that
-        transaction.
+        If the fork starts in the middle of a block, `replayed` holds that block's
+        transactions up to the fork point.
         """
         block = Block(forked or genesis.header, ())
         sealed = MinedBlocks([Sealed(block, (), (), (), executor.mark())])

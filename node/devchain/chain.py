@@ -68,7 +68,9 @@ T = TypeVar("T")
 log = logging.getLogger("chandlery.dev")
 
 MAX_BATCH_TRANSACTIONS = 1_000
-"""Maximum number of simultaneous transactions that are batched before mining."""
+"""Maximum number of transactions that are collected into one batch before mining
+starts, when many arrive at the same time.
+"""
 
 DROPPED_MESSAGE = (
     "dropped: another transaction took its nonce, or the chain was reverted"
@@ -78,24 +80,31 @@ Answer = Hash32 | TxError
 """A submitted transaction's hash, or the reason why it is neither mined nor pending."""
 Waiter = asyncio.Future[list[Answer]]
 MAX_MINED_BLOCKS = 10**10
-"""Maximum number of blocks in one request."""
+"""Maximum number of blocks that one JSON-RPC request may mine."""
 MAX_EXECUTED_BLOCKS = 1_000
-"""Maximum number of empty blocks executed per request; longer runs are skipped (see
-`skipped`).
+"""Maximum number of empty blocks that one mining request executes one by one. A longer
+series is added to the chain without execution (see `SkippedBlocks`).
 """
 MAX_TIMESTAMP = 2**63 - 1
 BUILD_TIME_MS = 120_000
-"""Time limit of one transaction. It is only reached if the gas limit is huge."""
+"""Maximum execution time of one transaction, in milliseconds. It is only reached if the
+gas limit is huge.
+"""
 BUILD_BYTES = 7_000_000
 MAX_QUICK_GAS = {"pyevm": 300_000, "native": 3_000_000}
 MAX_QUICK_TRANSACTIONS = 8
-"""Blocks within these gas and transaction limits are built on the event loop. That
-takes a few milliseconds, and 0.2 s at worst.
+"""A block within MAX_QUICK_GAS and MAX_QUICK_TRANSACTIONS is built directly on the
+event loop instead of on a worker thread. That takes a few milliseconds, and 0.2 s at
+worst.
 """
 CLIENTS = {"hardhat": "HardhatNetwork"}
-"""The client name that tools expect from the dev chain that `compat` imitates."""
+"""Maps a value of the `compat` setting (the dev chain to imitate) to the client name
+that tools look for in `web3_clientVersion`.
+"""
 VALIDATOR = PrivateKey(keccak256(b"chandlery/dev validator"))
-"""The dev chain's validator key. It is public, so its certificates prove nothing."""
+"""The private key of the dev chain's only validator. Anyone can derive this key, so its
+signatures on blocks prove nothing.
+"""
 
 
 class Fetching(Protocol):
@@ -109,7 +118,10 @@ class Fetching(Protocol):
 
 
 class MiningChain(Chain):
-    """The chain and its state. All methods must be called on the owning loop."""
+    """The dev chain's blocks, state and transaction pool.
+
+    All methods must be called on the event loop that runs the chain.
+    """
 
     def __init__(
         self,
@@ -118,8 +130,10 @@ class MiningChain(Chain):
         automine: bool = True,
         compat: str = "",
     ) -> None:
-        """Create a chain on `base`. `compat` names a dev chain to imitate, and prefixes
-        the client version that tools check.
+        """Create a chain that starts from `base`.
+
+        `compat` names another dev chain to imitate, such as "anvil". That name is
+        prepended to the client version, which some tools check.
         """
         super().__init__()
         self.clock = clock or DevClock()
@@ -135,17 +149,21 @@ class MiningChain(Chain):
         """Callbacks that `close` runs before it waits for the worker thread."""
         self.on_close: list[Callable[[], None]] = []
         self.lock = asyncio.Lock()
-        """The lock that must be held to change the state."""
+        """The lock that must be held while changing the chain's state."""
         self._thread = ThreadPoolExecutor(1, "devchain")
         self._pending: tuple[object, Pending] | None = None
-        """The cached pending block with its inputs. Any change to the chain clears it.
+        """A cache of the "pending" block, as (inputs it was built from, block). Any
+        change to the chain clears the cache.
         """
         self._drops = RecentDrops()
-        """The reasons for recent drops, which outlive a rebuilt pool."""
+        """The reasons why transactions were recently dropped. They are stored outside
+        the transaction pool so that they survive when the pool is rebuilt.
+        """
         self._stand_on(base)
         self.home: ForkBase | None = None
-        """The base of the latest checkpoint, kept open when the chain switches to
-        another.
+        """The `ForkBase` (starting block and executor) in use at the latest checkpoint.
+        Its executor stays open after a reset to another fork, so that the checkpoint
+        can still be restored.
         """
         self.intake = Intake(self)
 
@@ -166,7 +184,7 @@ class MiningChain(Chain):
         self.fill_pool(())
 
     def close(self) -> None:
-        """Stop the thread and the executor."""
+        """Stop mining, stop the worker thread and close the EVM executor."""
         self.intake.stop()
         for call in self.on_closing:
             call()
@@ -193,12 +211,12 @@ class MiningChain(Chain):
 
     @property
     def has_blobs(self) -> bool:  # type: ignore[override]
-        """Whether blob transactions are allowed, as they are from Cancun on."""
+        """Whether blob transactions are allowed, which needs Cancun or later."""
         return self.genesis.consensus.rules.fork >= Hardfork.CANCUN
 
     @property
     def forks(self) -> Sequence[ForkAt]:
-        """The fork schedule, which has a single entry on a dev chain."""
+        """The hard fork schedule, which has a single entry on a dev chain."""
         return self.genesis.consensus.fork_schedule
 
     @property
@@ -237,7 +255,7 @@ class MiningChain(Chain):
         return self.executor.view(digest if run is None else run.parent.digest)
 
     def heights_with_transactions(self, heights: range) -> list[int]:
-        """Return the heights in a range that a log or trace search has to read."""
+        """Return the numbers of the blocks in `heights` that contain transactions."""
         blocks = self.sealed.between(heights.start, heights.stop - 1)
         return [sealed.header.number for sealed in blocks if sealed.hashes]
 
@@ -267,7 +285,8 @@ class MiningChain(Chain):
         sealed = self.sealed.at(found[0]) if found else None
         if found is not None and sealed is not None:
             return sealed.senders[found[1]]
-        [sender] = super().senders([raw])  # Its block has just been removed.
+        # The transaction's block was just removed, so recover the sender instead.
+        [sender] = super().senders([raw])
         return sender
 
     def status(self) -> dict[str, Any]:
@@ -288,7 +307,7 @@ class MiningChain(Chain):
 
     @property
     def place(self) -> ChainPosition:
-        """The chain's current position."""
+        """The current block height, state snapshot id and chain id."""
         return ChainPosition(self.head.number, self.executor.mark(), self.chain_id)
 
     async def read(self, work: Callable[[], T]) -> T:
@@ -318,26 +337,30 @@ class MiningChain(Chain):
 
     async def submit_any(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
         """Submit like `submit`, but also accept unsigned (impersonated) senders."""
-        # Prefetch the senders, because the pool reads their accounts on the event loop.
+        # Fetch the senders' accounts from the upstream node now. The pool reads them on
+        # the event loop, where a network request would block.
         if self.forked is not None:
             await self.read(lambda: self._accounts_of(self.executor.recover(raws)))
         return await self.intake.submit(raws)
 
     async def submit_free(self, raw: bytes) -> Hash32 | TxError:
-        """Submit a transaction with a fee of zero.
+        """Submit a transaction that pays no fee.
 
-        Its block has a base fee of zero. The next block gets the base fee that this
-        block would have had.
+        The block that includes the transaction gets a base fee of zero. The normal base
+        fee is restored for the block after it.
         """
         if self.forked is not None:
             await self.read(lambda: self._accounts_of(self.executor.recover([raw])))
-        async with self.lock:  # A block being built would consume the setting.
+        # Wait for any block in progress, because finishing a block clears
+        # `next_base_fee`.
+        async with self.lock:
             if self.environment.waived_base_fee is None:
                 fee = self.rules.base_fee_after(self.head)
                 self.environment = replace(self.environment, waived_base_fee=fee)
             self.environment = replace(self.environment, next_base_fee=0)
             waiter = self.intake.submit([raw])
-            self._settle_waiver()  # The transaction may have been rejected.
+            # Restore the base fee if the transaction was rejected.
+            self._settle_waiver()
         [answer] = await waiter
         return answer
 
@@ -356,9 +379,9 @@ class MiningChain(Chain):
     def admit(self, raws: Sequence[bytes]) -> list[Hash32 | TxError]:
         """Add transactions to the pool, and return a hash or an error for each.
 
-        A transaction that offers less than the next block's base fee is rejected. On a
-        public chain it would wait for a cheaper block, but here its sender would wait
-        forever.
+        A transaction that offers less than the next block's base fee is rejected. A
+        public chain would keep it until the base fee falls. A dev chain mines only on
+        demand, so the transaction could stay pending forever.
         """
         base_fee = self.rules.base_fee_after(self.head)
         recovered = [
@@ -414,9 +437,10 @@ class MiningChain(Chain):
         return dict(zip(senders, view.accounts(list(senders)), strict=True))
 
     def may_wait_for(self, sender: Address) -> bool:
-        """Return whether a new transaction may depend on one in a small pool.
+        """Return whether to run pending transactions before simulating a new one.
 
-        Any sender's pending transactions count, because blocks may be mined manually.
+        This is done if the pool is small but not empty. `sender` is ignored: with
+        manual mining, a transaction may depend on any sender's pending transactions.
         """
         return 0 < len(self.pool) <= MAX_RUN_FIRST
 
@@ -443,10 +467,10 @@ class MiningChain(Chain):
         return dropped
 
     def fill_pool(self, entries: Sequence[Entry]) -> None:
-        """Rebuild the pool from `entries`, dropping those that are no longer valid.
+        """Rebuild the transaction pool from `entries`, dropping any that are invalid.
 
-        A rebuild is needed after a state change, because a pool assumes that nonces
-        only increase.
+        The pool assumes that account nonces only increase. An edit or a revert can
+        lower a nonce, so the pool must be rebuilt afterwards.
         """
         self._pool = self._empty_pool()
         if entries:
@@ -463,7 +487,7 @@ class MiningChain(Chain):
         pool.drops = self._drops
         return pool
 
-    # -- sealing
+    # -- mining blocks
 
     async def mine(
         self,
@@ -472,9 +496,11 @@ class MiningChain(Chain):
         is_empty: bool = False,
         spacing_s: int | None = None,
     ) -> None:
-        """Mine `blocks` blocks, calling `before_each` with each executed one's index.
+        """Mine the given number of blocks.
 
-        Skipped blocks are `spacing_s` apart; the default is the clock's spacing.
+        `before_each` is called with the block's index before each block is executed. A
+        long series of empty blocks is added without execution. Their timestamps are
+        `spacing_s` seconds apart, by default `clock.spacing_s`.
         """
         spacing_s = spacing_s or self.clock.spacing_s
         if blocks > MAX_MINED_BLOCKS:
@@ -487,9 +513,9 @@ class MiningChain(Chain):
         while at < blocks:
             await asyncio.sleep(0)  # Let other tasks run between blocks.
             async with self.lock:
-                # The first and last blocks are never skipped. The first consumes the
-                # next-block settings; the last moves the clock and is announced as the
-                # new head.
+                # Empty blocks may be added without execution, except the first and the
+                # last. The first uses up any settings for the next block. The last
+                # advances the clock and is announced as the new head.
                 is_idle = at and (is_empty or not self.can_seal())
                 is_long = blocks - at > MAX_EXECUTED_BLOCKS
                 if is_idle and is_long and self.executor.can_skip:
@@ -501,9 +527,9 @@ class MiningChain(Chain):
             at += 1
 
     def seal_at_once(self) -> bool:
-        """Mine one block synchronously, and return whether that was possible.
+        """Try to mine one block synchronously, and return whether it was mined.
 
-        It is not if the state is locked or the block would take too long to build.
+        Return False if the state is locked or the block would take too long to build.
         """
         if self.lock.locked():
             return False
@@ -549,7 +575,9 @@ class MiningChain(Chain):
             self.automine = automine
 
     def _built_at_once(self, draft: Draft) -> BuiltBlock | None:
-        """Build the block on the event loop, or return None if that would stall it."""
+        """Build the block directly on the event loop. Return None instead if the block
+        is too large for that, or needs state from the upstream node.
+        """
         if len(draft.chosen.hashes) > MAX_QUICK_TRANSACTIONS:
             return None
         entries = map(self.pool.get, draft.chosen.hashes)
@@ -578,7 +606,8 @@ class MiningChain(Chain):
         chosen = self.pool.select(gas, BUILD_BYTES, env.base_fee_per_gas)
         limits = BuildLimits(env.gas_limit, BUILD_BYTES, BUILD_TIME_MS)
         build = partial(self.executor.build, self.head, env, tuple(chosen.raws), limits)
-        # One may be replaced during the build.
+        # Look up the senders now, because a transaction may be replaced in the pool
+        # while the block is being built.
         entries = map(self.pool.get, chosen.hashes)
         senders = tuple(entry.info.sender for entry in entries if entry is not None)
         return Draft(self.executor.mark(), env.timestamp, chosen, senders, build)
@@ -606,8 +635,10 @@ class MiningChain(Chain):
         self.heads.publish(sealed)
 
     def _refresh_accounts(self, digest: Hash32) -> None:
-        """Give the pool the nonces and balances of all its senders, which other
-        senders' transactions can change (EIP-7702)."""
+        """Update the pool's copy of every sender's nonce and balance.
+
+        With EIP-7702, one sender's transaction can change another sender's account.
+        """
         senders = list(self.pool.accounts())
         found = zip(senders, self.view(digest).accounts(senders), strict=True)
         self.pool.on_block((), [(at, *account) for at, account in found], _now_ms())
@@ -621,7 +652,7 @@ class MiningChain(Chain):
                 self._pending = key, Pending.of(*await self.on_thread(build))
             return self._pending[1]
 
-    # -- cheats
+    # -- direct state changes for the anvil_* cheat methods
 
     async def edit(self, changes: Mapping[Address, AccountOverride]) -> None:
         """Apply account overrides to the latest state."""
@@ -671,20 +702,26 @@ class MiningChain(Chain):
             self.environment = replace(self.environment, gas_limit=gas_limit)
             self.fill_pool(self.waiting)
 
-    # -- steps, which can be replayed (see `journal` and `history`)
+    # -- recording and replaying changes to the chain (see journal.py and history.py)
 
     def tell(self, step: Step) -> None:
-        """Publish a step to the `on_step` subscribers."""
+        """Notify the `on_step` subscribers of a change to the chain."""
         self._pending = None
         self.on_step.publish(step)
 
     def do(self, step: Step) -> None:
-        """Apply and publish a step. Raises BlockInvalid or ExecutorFailed."""
+        """Apply a change to the chain, and notify the `on_step` subscribers.
+
+        Raises BlockInvalid or ExecutorFailed.
+        """
         self.redo(step)
         self.tell(step)
 
     def redo(self, step: Step) -> None:
-        """Apply a step without publishing it. Raises BlockInvalid or ExecutorFailed."""
+        """Apply a change to the chain without notifying the `on_step` subscribers.
+
+        Raises BlockInvalid or ExecutorFailed.
+        """
         kind, content = step
         if kind == "block":
             self._adopt(content)
@@ -716,7 +753,7 @@ class MiningChain(Chain):
         self.sealed.add(Sealed(Block(run.header(last), ()), (), (), (), mark, run))
 
     def _go_back(self, height: int, mark: int) -> None:
-        """Remove the blocks above `height`, and rewind the state to `mark`."""
+        """Remove the blocks above `height`, and restore the state snapshot `mark`."""
         gone = self.sealed.cut(height)
         self.executor.rewind(mark)
         if gone:
@@ -724,7 +761,7 @@ class MiningChain(Chain):
 
     @property
     def base(self) -> ForkBase:
-        """The base that the chain currently builds on."""
+        """The chain's starting block, executor and mined blocks, as a `ForkBase`."""
         return ForkBase(
             self.genesis,
             self.executor,
@@ -735,7 +772,9 @@ class MiningChain(Chain):
         )
 
     def move_to(self, base: ForkBase) -> None:
-        """Switch to another base, with its blocks and state but an empty pool."""
+        """Replace the chain's blocks and state with those of `base`, and empty the
+        transaction pool.
+        """
         old = self.base
         self._stand_on(base)
         self.executor.set_chain_id(self.chain_id)
@@ -745,23 +784,26 @@ class MiningChain(Chain):
 
 
 class Intake:
-    """Batches transactions that arrive together into one block.
+    """Accepts submitted transactions, and mines simultaneous ones in one block.
 
-    They enter the pool immediately, so the sender's next nonce counts them. With
-    automine, the block is mined before the sender gets a response. A transaction that
-    is not executable yet is acknowledged while it is still pending.
+    A transaction enters the pool immediately, so that it counts toward its sender's
+    next nonce. With automine, the block is mined before the sender gets a response. If
+    a transaction cannot be executed yet, the sender gets its hash while it is still
+    pending.
     """
 
     def __init__(self, chain: MiningChain) -> None:
         self._chain = chain
         self._arrived = _Group()
         self._groups: list[_Group] = []
-        """The batches whose blocks are being mined."""
+        """The batches of submitted transactions that are currently being mined."""
         self._tasks: set[asyncio.Task[None]] = set()
         chain.on_refused.subscribe(self._on_refused)
 
     def submit(self, raws: Sequence[bytes]) -> Waiter:
-        """Admit transactions, and return a future for their results in order."""
+        """Add transactions to the pool, and return a future with a hash or an error for
+        each of them.
+        """
         loop = asyncio.get_running_loop()
         waiter: Waiter = loop.create_future()
         answers = self._chain.admit(raws)
@@ -789,7 +831,7 @@ class Intake:
                 task.add_done_callback(self._tasks.discard)
             else:
                 self._end(group)
-        except Exception as error:  # The waiting callers get the error.
+        except Exception as error:  # Pass the error to the batch's senders.
             self._end(group, error)
 
     def _seal_at_once(self, group: "_Group") -> bool:
@@ -808,18 +850,19 @@ class Intake:
                 if not self._chain.sealed[-1].hashes:
                     break
             self._end(group)
-        except Exception as error:  # The waiting callers get the error.
+        except Exception as error:  # Pass the error to the batch's senders.
             self._end(group, error)
 
     def _can_seal(self, group: "_Group") -> bool:
-        # The batch's transactions may already be in another batch's block, or be
-        # blocked by a nonce gap or a low fee.
+        # Mine only if one of this batch's transactions is still in the pool, and the
+        # pool has an executable transaction. A nonce gap or a low fee can prevent that.
         pool = self._chain.pool
         waits = any(not isinstance(at, TxError) and at in pool for at in group.answers)
         return waits and self._chain.can_seal()
 
     def _on_refused(self, error: TxError) -> None:
-        # A block may contain transactions from any batch, so all are updated.
+        # Record the rejection in every batch of submitted transactions, because a block
+        # may contain transactions from any batch.
         for group in self._groups:
             group.answers = [error if at == error.hash else at for at in group.answers]
 
@@ -888,12 +931,16 @@ class Sealer:
             await asyncio.sleep(interval_s)
             try:
                 await self._chain.mine()
-            except RemoteFailed as error:  # The upstream node may recover.
+            except RemoteFailed as error:  # Keep going: the upstream node may recover.
                 log.warning("no block was mined: %s", error)
 
 
 async def _signed(raw: bytes) -> bytes | TxError:
-    """Strip a transaction's blobs, and reject it if it has an impersonation mark."""
+    """Verify and remove a transaction's blobs, if it has any.
+
+    Return an error if the blobs are invalid, or if the transaction carries the fake
+    signature that is reserved for impersonated senders.
+    """
     taken = await asyncio.to_thread(without_blobs, raw) if has_blobs(raw) else raw
     if isinstance(taken, TxError) or not is_marked(taken):
         return taken

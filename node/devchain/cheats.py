@@ -50,7 +50,9 @@ from chandlery.node.rpc.params import (
 )
 
 MAX_TIME = 2**43
-"""Maximum timestamp. It is in the distant future even as JavaScript milliseconds."""
+"""Maximum timestamp that the time methods accept. It lies in the distant future even if
+it is read as milliseconds, the unit that JavaScript uses.
+"""
 MAX_INTERVAL_S = 365 * 24 * 3600
 MAX_REORG_BLOCKS = 10_000
 MAX_DETAILED_BLOCKS = 100_000
@@ -58,7 +60,9 @@ PREFIXES = ("anvil_", "hardhat_", "evm_")
 
 
 def under_all_names(table: dict[str, Handler]) -> dict[str, Handler]:
-    """Return the table with each method under the anvil_, hardhat_ and evm_ prefix."""
+    """Return a copy of `table` with each method name prefixed in three ways: anvil_,
+    hardhat_ and evm_.
+    """
     return {p + name: handler for name, handler in table.items() for p in PREFIXES}
 
 
@@ -112,7 +116,7 @@ class MiningMethods:
     async def hardhat_mine(self, raw: Any) -> None:
         """Mine blocks. Params: [count, seconds between blocks].
 
-        The first block has the current time.
+        The first of the mined blocks gets the current time as its timestamp.
         """
         blocks, interval_s = _asked_to_mine(raw)
 
@@ -191,7 +195,9 @@ class MiningMethods:
         return found
 
     async def increase_time(self, raw: Any) -> int:
-        """Advance the clock and return its total offset. Params: [seconds]."""
+        """Advance the chain's clock, and return its total offset from real time in
+        seconds. Params: [seconds].
+        """
         return self._increase(Params(raw, 1).quantity(0, MAX_TIME))
 
     def _increase(self, seconds: int) -> int:
@@ -295,7 +301,9 @@ BALANCE_OF, ALLOWANCE = bytes.fromhex("70a08231"), bytes.fromhex("dd62ed3e")
 MAX_GAS_LIMIT = 2**53 - 1
 MAX_CHAIN_ID = 2**53 - 1
 MAX_DEV_CODE_BYTES = 1_000_000
-"""Maximum code size for setCode. It is far above EIP-170, so as not to limit tests."""
+"""Maximum code size that `anvil_setCode` accepts. It is far above the EIP-170 limit, so
+that tests can install oversized contracts.
+"""
 
 
 class CheatMethods:
@@ -395,9 +403,10 @@ class CheatMethods:
         await self._have_answer(params.address(2), data, params.quantity(3))
 
     async def _have_answer(self, token: Address, data: bytes, number: int) -> None:
-        """Find and set the storage slot that makes a token's getter return `number`.
+        """Find and overwrite the storage slot that makes a token's getter return
+        `number`. `data` is the call data of the getter.
 
-        Raises RpcError if no single slot does.
+        Raises RpcError if changing a single slot is not enough.
         """
         header, view = await self._chain.state_at(LATEST)
         env, call = BlockEnv.of(header), Call(ZERO_ADDRESS, token, data)
@@ -451,7 +460,7 @@ class CheatMethods:
         self._set(next_prev_randao=Hash32(number.to_bytes(32, "big")))
 
     async def set_min_gas_price(self, raw: Any) -> None:
-        """Reject the call as anvil does, since EIP-1559 has no minimum gas price."""
+        """Always return an error, as anvil does: EIP-1559 has no minimum gas price."""
         Params(raw, 1).quantity(0)
         raise server_error(
             "anvil_setMinGasPrice is not supported when EIP-1559 is active: use "
@@ -491,7 +500,9 @@ class CheatMethods:
         return hex_data(dropped[0]) if dropped else None
 
     async def has_dropped_transaction(self, raw: Any) -> bool:
-        """Drop a pending transaction and return a boolean, as Hardhat does."""
+        """Drop a pending transaction, and return whether it was pending, as Hardhat
+        does.
+        """
         return await self.drop_transaction(raw) is not None
 
     async def drop_all(self, raw: Any) -> None:
@@ -516,8 +527,8 @@ class CheatMethods:
             raise server_error(str(error)) from None
 
     async def load_state(self, raw: Any) -> bool:
-        """Merge the accounts of a dump, ours or anvil's, into the latest state, and
-        return true. Params: [dump].
+        """Merge the accounts of a state dump into the latest state, and return true.
+        The dump may come from chandlery or from anvil. Params: [dump].
         """
         data = Params(raw, 1).data(0)
         try:
@@ -602,9 +613,9 @@ class ResetMethod:
 
         {"forking": {"jsonRpcUrl": URL, "blockNumber": N}}
 
-    `transactionHash` in place of `blockNumber` forks at a transaction. Without a URL,
-    the current upstream node is used. Without a block or transaction, a given URL is
-    forked at its latest block, and otherwise the current fork's settings are reused.
+    Pass `transactionHash` instead of `blockNumber` to fork at a transaction. If the URL
+    is omitted, the current upstream node is used. If only a URL is given, its latest
+    block is forked. If all three are omitted, the current fork's settings are reused.
     """
 
     def __init__(
@@ -618,10 +629,13 @@ class ResetMethod:
         self._open = open_fork
         self.on_forked = Topic[ForkSettings]()
         self.is_kept = False
-        """Whether the chain is journaled in a directory, which rules out a new base."""
+        """Whether the chain is saved on disk (`--dir`). A saved chain cannot be reset
+        to a new fork.
+        """
         self.plain: Callable[[], ForkBase] | None = None
-        """Creates the non-fork base to which a reset without `forking` switches a fork,
-        as in Hardhat. If it is None, such a reset stays on the fork.
+        """A function that creates a fresh, unforked chain. If it is set, a reset
+        without the `forking` parameter leaves the fork, as in Hardhat. If it is None,
+        the chain stays on the fork.
         """
 
     async def __call__(self, raw: Any) -> None:

@@ -1,9 +1,9 @@
 """Chooses the timestamps of a dev chain's blocks.
 
-The timestamp is the wall clock plus an adjustable offset, or a value set for the next
-block, or a fixed step after the previous block. It exceeds the parent's, as many
-contracts assume; optionally blocks may share a timestamp, as on a network of validators
-with several blocks per second.
+By default, a timestamp is the wall clock plus an adjustable offset. The user can
+instead set the next block's timestamp, or a fixed interval between blocks. Each
+timestamp is greater than the parent block's, as many contracts assume. Optionally,
+blocks may share a timestamp, as on a validator network with several blocks per second.
 """
 
 import time
@@ -13,15 +13,17 @@ from dataclasses import dataclass, replace
 
 @dataclass(frozen=True, slots=True)
 class ClockState:
-    """The clock's state in seconds, as stored by snapshots."""
+    """The clock's adjustable values, in seconds. Chain snapshots save them."""
 
     offset_s: int = 0
     next_s: int | None = None
     step_s: int | None = None
     set_s: int = 0
-    """The time that `set_time` last set; a fixed step is counted from it."""
+    """The Unix time last passed to `set_time`. If blocks have a fixed interval
+    (`step_s`), the next block comes at least that interval after this time.
+    """
     is_moved: bool = False
-    """Whether the time has been changed since the latest block."""
+    """Whether the user has changed the clock since the latest block was mined."""
 
 
 class TimeGoesBack(ValueError):
@@ -53,7 +55,7 @@ class DevClock:
         self.state = ClockState()
 
     def next_timestamp(self, parent_s: int) -> int:
-        """Return the next block's timestamp, without consuming any setting."""
+        """Return the timestamp that the next block would get. This changes nothing."""
         state = self.state
         if state.next_s is not None:
             return state.next_s
@@ -63,7 +65,7 @@ class DevClock:
 
     @property
     def spacing_s(self) -> int:
-        """The seconds between blocks that are mined in quick succession."""
+        """The timestamp difference between blocks mined in quick succession."""
         return self._least_s if self.state.step_s is None else self.state.step_s
 
     def sealed(self, timestamp_s: int) -> None:
@@ -78,10 +80,11 @@ class DevClock:
             self.state = replace(self.state, is_moved=False)
 
     def increase(self, by_s: int, parent_s: int) -> int:
-        """Advance the clock by `by_s`, and return its offset from the wall clock.
+        """Advance the clock by `by_s` seconds; return its offset from the wall clock.
 
-        If the latest block is ahead of the clock, as it is after many blocks in one
-        second, the increase starts from that block's time.
+        The latest block's timestamp, `parent_s`, may be ahead of the clock if many
+        blocks were mined in one second. In that case the clock advances from
+        `parent_s`.
         """
         now = self._now()
         from_s = max(now + self.state.offset_s, parent_s)
@@ -89,7 +92,9 @@ class DevClock:
         return self.state.offset_s
 
     def set_time(self, to_s: int) -> int:
-        """Set the current time; return the seconds gained, or 0 for a step back."""
+        """Set the clock to the Unix time `to_s`. Return the number of seconds by which
+        the clock moved forward, or 0 if it moved backward.
+        """
         now = self._now()
         ahead = max(0, to_s - now - self.state.offset_s)
         self.state = ClockState(to_s - now, None, self.state.step_s, to_s, True)
@@ -111,7 +116,10 @@ class DevClock:
         self.state = replace(self.state, next_s=to_s, is_moved=True)
 
     def set_step(self, step_s: int | None) -> bool:
-        """Set or remove the fixed timestamp step; return whether one was set."""
+        """Set the fixed number of seconds between block timestamps; None removes it.
+
+        Return whether a fixed interval was set before this call.
+        """
         had = self.state.step_s is not None
         self.state = replace(self.state, step_s=step_s)
         return had

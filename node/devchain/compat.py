@@ -1,4 +1,4 @@
-"""JSON-RPC methods whose responses differ on a dev chain, or with its settings."""
+"""JSON-RPC methods that behave differently on a dev chain than on a regular node."""
 
 import asyncio
 from functools import partial
@@ -20,14 +20,17 @@ NUMERIC_METHODS = (
     *("setBalance", "setNonce", "setStorageAt", "mine", "setNextBlockBaseFeePerGas"),
     *("setNextBlockTimestamp", "increaseTime", GAS_LIMIT),
 )
-"""The methods whose parameters are never empty data, so "0x" can be read as zero."""
+"""The JSON-RPC methods that take no byte strings. In their parameters, "0x" can safely
+be read as the number zero.
+"""
 
 
 def add_hardhat(dispatcher: Dispatcher) -> None:
-    """Make the methods accept and return the same values as Hardhat Network.
+    """Make the JSON-RPC methods accept and return the same values as Hardhat Network.
 
-    Hardhat's network-helpers strip the zeros from 0x00 and send 0x for zero. Intervals
-    in milliseconds and leaving a fork are handled in `cheats`.
+    For example, Hardhat's network-helpers library sends "0x" for zero. Two further
+    differences are handled in cheats.py: mining intervals in milliseconds, and a reset
+    that leaves a fork.
     """
 
     async def with_numbers(name: str, handler: Handler, raw: Any) -> Any:
@@ -51,7 +54,7 @@ def add_hardhat(dispatcher: Dispatcher) -> None:
 
 
 class DevMethods:
-    """Methods that a dev chain composes from its other methods."""
+    """JSON-RPC methods that are built on top of the dev chain's other methods."""
 
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
         self._chain, self._dispatcher = chain, dispatcher
@@ -92,10 +95,11 @@ class DevMethods:
         return dict.fromkeys(names, "1.0")
 
     async def priority_fee(self, raw: Any) -> str:
-        """Return the suggested priority fee.
+        """Return the suggested priority fee (tip) per gas.
 
-        Clients offer the latest block's base fee plus this tip. If that base fee was
-        waived, the tip must cover the next block's base fee as well.
+        Clients offer the latest block's base fee plus this tip. If the latest base fee
+        was zero, that sum could be too low for the next block. In that case the next
+        block's base fee is added to the tip.
         """
         head, tip = self._chain.head, int(await self._tip(raw), 16)
         if not head.base_fee_per_gas:
@@ -120,7 +124,8 @@ def add_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
     def plain(value: Any) -> Any:
         if isinstance(value, dict):
             return {name: plain(item) for name, item in value.items()}
-        if value == EARLIEST and chain.forked is None:  # A fork's upstream resolves it.
+        # On a fork, leave "earliest" for the upstream node to resolve.
+        if value == EARLIEST and chain.forked is None:
             return hex(chain.sealed.first)
         if not slots or not isinstance(value, str) or value not in EPOCHS:
             return value

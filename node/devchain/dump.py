@@ -30,11 +30,14 @@ PACKING_LEVEL = 1
 MAX_DUMP_BYTES = 256_000_000
 """Maximum size of the unpacked JSON, enough for two million accounts or slots."""
 MAX_PACKED_BYTES = 125_000_000
-"""Maximum size of a gzipped dump. Hex encoding doubles it in a request."""
+"""Maximum size of a gzipped dump. In a JSON-RPC request the dump is hex-encoded, so it
+takes twice this size.
+"""
 SPARE_VALUES = 1_000_000
 MIN_BYTES_PER_VALUE = 16
-"""Minimum average size of a JSON value, beyond the first SPARE_VALUES. It bounds memory
-use: an empty list takes two bytes in JSON but seventy in memory.
+"""A dump may hold SPARE_VALUES JSON values, plus one value per this many bytes of JSON.
+This bounds the memory used for parsing: an empty list takes two bytes in JSON but
+seventy in memory.
 """
 MAX_TIME = 2**43
 MAX_BLOCKS_TO_DUMP = 10_000
@@ -53,7 +56,8 @@ class StateFileError(Exception):
 def dump_state(chain: MiningChain) -> bytes:
     """Return a gzipped dump of the latest state. Raises DumpTooLarge."""
     head, rules = chain.head, chain.rules
-    # Genesis accounts that were deleted must also be deleted by loading the dump.
+    # Write deleted genesis accounts as empty accounts, so that loading the dump deletes
+    # them too.
     first = {} if chain.forked else chain.genesis.alloc
     emptied = dict.fromkeys(first, GenesisAccount())
     document = {
@@ -105,8 +109,9 @@ class Dump(NamedTuple):
 async def lay_over(chain: MiningChain, dump: Dump) -> None:
     """Merge a dump's accounts into the latest state.
 
-    Empty blocks are first mined up to the dump's height, if that takes at most
-    MAX_BLOCKS_TO_DUMP. The clock advances to the dump's time if that is later.
+    If the chain is at most MAX_BLOCKS_TO_DUMP blocks below the dump's height, empty
+    blocks are first mined up to that height. If the clock is behind the dump's
+    timestamp, the clock is advanced.
     """
     missing = dump.height - chain.head.number
     if 0 < missing <= MAX_BLOCKS_TO_DUMP:
@@ -148,7 +153,7 @@ def load_state(data: bytes) -> Dump:
     if not isinstance(block, dict):
         block = {}
     height = document.get("best_block_number")
-    if height is None:  # Older anvil dumps lack this field.
+    if height is None:  # Older anvil dumps lack `best_block_number`.
         height = block.get("number", 0)
     try:
         return Dump(

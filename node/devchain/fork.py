@@ -1,14 +1,15 @@
-"""An executor on top of another chain's state, which it fetches lazily.
+"""An EVM executor that runs on another chain's state, which it fetches on demand.
 
-Each operation first runs on the state that is already known. If it needed upstream
-(origin) state, all the missing entries are fetched in one batch and the operation runs
-again, until nothing is missing. A call that reads slot after slot would need one
-request per slot, so the upstream node is asked for the call's access list. Anything
-else that the call reads on the fork is fetched on demand.
+Each operation first runs on the state that has been fetched so far. If the operation
+read state that is missing, all missing entries are fetched from the upstream (origin)
+node in one batch, and the operation runs again. This repeats until nothing is missing.
+A call that reads one storage slot after another would need one request per slot. To
+avoid that, the upstream node is asked for the call's access list, and the listed slots
+are fetched together.
 
 These operations may block on the network, so they go through `Chain.read` and
-`Chain.blocking`. Short reads usually find their state cached and are first tried on the
-event loop (`at_once`).
+`Chain.blocking`. Short reads usually find their state cached, so they are first tried
+on the event loop (`at_once`).
 """
 
 import asyncio
@@ -57,15 +58,17 @@ REQUESTS = (WITHDRAWALS, CONSOLIDATIONS)
 REQUEST_SLOTS = range(4)
 RING_SLOTS = 8_191
 PREFETCH_ATTEMPT = 2
-"""The attempt after which an access list is requested. Most calls need only two
-fetches, one for code and one for slots.
+"""The zero-based retry after which the upstream node is asked for a call's access list.
+Most calls finish earlier, after one fetch for code and one for storage slots.
 """
 METHOD = "eth_createAccessList"
 MAX_REFUSALS = 3
-"""After this many consecutive failures, access lists are no longer requested."""
+"""After this many consecutive failures of `eth_createAccessList`, the upstream node is
+no longer asked for access lists.
+"""
 DRY_RUN_BALANCE = hex(2**128)
-"""The balance given to senders in the upstream dry run, since they may be funded only
-on the fork.
+"""The balance that a sender is given when the upstream node simulates a call to compute
+its access list. The sender may have funds only on the local fork.
 """
 
 
@@ -80,8 +83,8 @@ class FetchingExecutor:
         self.origin = origin
         self._learning = threading.Lock()
         self._learned = 0
-        """A counter that rises before and after fetched state is added, so that an
-        operation that ran concurrently notices and retries.
+        """A counter that is incremented before and after fetched state is added. An
+        operation retries if the counter changed while the operation was running.
         """
         self._accounts: set[Address] = set()
         self._slots: set[tuple[Address, int]] = set()
@@ -104,7 +107,8 @@ class FetchingExecutor:
         try:
             known = self.origin.fetch(missing)
         finally:
-            # Do this even on failure, or the next operation would fail too.
+            # Call `_learn` even if the fetch failed. Otherwise the executor would still
+            # report these entries as missing, and the next operation would fail too.
             self._learn(known)
 
     def _learn(self, known: Known) -> None:
@@ -121,10 +125,12 @@ class FetchingExecutor:
         calls: Callable[[], Sequence[Call]] = tuple,
         undo: Callable[[T], object] | None = None,
     ) -> T:
-        """Call `run` until no upstream state is missing, and return its result.
+        """Call `run`, fetch any state that it lacked, and repeat until nothing is
+        missing. Return the result of the last attempt.
 
-        `calls` returns the calls that `run` makes, for prefetching. `undo` discards the
-        result of an incomplete attempt. Blocks on network I/O. Raises RemoteFailed.
+        `calls` returns the contract calls that `run` makes, so that their state can be
+        prefetched. `undo` discards the result of an incomplete attempt. Blocks on
+        network I/O. Raises RemoteFailed.
         """
         if self._hurried == threading.get_ident():
             return run()
@@ -132,7 +138,7 @@ class FetchingExecutor:
             learned, failure = self._learned, None
             try:
                 result = run()
-            except Exception as error:  # It counts only if no state was missing.
+            except Exception as error:  # Re-raised below, unless state was missing.
                 failure = error
             missing = self._inner.missing()
             if not missing and learned == self._learned:
@@ -158,7 +164,7 @@ class FetchingExecutor:
         self._hurried = threading.get_ident()
         try:
             result = work()
-        except Exception as error:  # It counts only if no state was missing.
+        except Exception as error:  # Re-raised below, unless state was missing.
             failure = error
         finally:
             self._hurried = None
@@ -187,10 +193,11 @@ class FetchingExecutor:
         return found
 
     def open_block(self, number: int, timestamp: int) -> None:
-        """Mark the ring buffer slots that this block overwrites as known.
+        """Avoid fetching the system contract slots that a new block overwrites.
 
-        The block writes them before any transaction can read them, so their upstream
-        values need not be fetched.
+        Each block writes to the ring buffers of block hashes and beacon roots before
+        any transaction runs. The old values of those slots are never read, so they are
+        recorded as zero.
         """
         at = timestamp % RING_SLOTS
         ring = {(HISTORY, (number + self._inner.number_ahead - 1) % RING_SLOTS): 0}
@@ -269,7 +276,9 @@ class FetchingView:
         return settled
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
-        """Raise RemoteFailed, because a fork's own state has no verifiable proofs."""
+        """Always raise RemoteFailed: state in locally mined blocks has no verifiable
+        Merkle proofs.
+        """
         raise RemoteFailed(
             "a fork has no proofs of its own blocks, only of earlier ones"
         )
@@ -289,9 +298,10 @@ class FetchingView:
 
 
 class FetchingScratch:
-    """A `Scratch` that fetches missing state and retries.
+    """A temporary, writable copy of the state (`Scratch`) that fetches missing state
+    from the upstream node and retries.
 
-    Each attempt runs on a copy, so an incomplete attempt leaves no changes.
+    Each attempt runs on its own copy, so an incomplete attempt leaves no changes.
     """
 
     def __init__(self, executor: FetchingExecutor, inner: Scratch) -> None:
@@ -387,11 +397,12 @@ async def open_fork(
     number_ahead: int | None = None,
     has_gas_cap: bool = True,
 ) -> ForkBase:
-    """Open a fork of an upstream chain, and return its base.
+    """Open a fork of an upstream chain, and return its starting block and executor.
 
-    `accounts` get the given balances in wei and keep their nonces. Their EIP-7702
-    delegations are removed, because their keys are public and anyone may have set one.
-    `number_ahead` is passed to ForkedExecutor and defaults to the upstream's value.
+    `accounts` maps addresses to the balances in wei that they get on the fork. They
+    keep their nonces. Their EIP-7702 delegations are removed, because their keys are
+    public and anyone may have set a delegation. `number_ahead` is the offset added to
+    `block.number` as contracts see it; it defaults to the upstream chain's offset.
     Raises RemoteFailed, ForkRefused or ExecutorUnavailable.
     """
     client = OriginClient(settings)
@@ -401,7 +412,7 @@ async def open_fork(
     try:
         return await asyncio.to_thread(work)
     except BaseException:
-        client.close()  # The thread may still be waiting for a response.
+        client.close()  # Unblock the worker thread if it is waiting for a response.
         raise
 
 

@@ -37,7 +37,9 @@ Question: TypeAlias = tuple[str, list[Any]]
 MAX_BATCH = 100
 MAX_ANSWER_BYTES = 250_000_000
 COMPUTE_UNITS_PER_REQUEST = 17
-"""The average cost of one request in a provider's compute units, as anvil assumes."""
+"""The average cost of one request in "compute units", the unit in which RPC providers
+measure rate limits. anvil assumes the same value.
+"""
 BUSY = frozenset({429, 502, 503, 504, 520, 522, 524})
 REFUSES_BATCHES = frozenset({400, 405, 413, 422})
 LIMIT_CODES = frozenset({429, -32005, -32007})
@@ -49,17 +51,20 @@ LIMIT_WORDS = (
     "compute units",
     "request limit",
     "credits limited",
-    "request timed out",  # geth says this of batch items that it had no time for.
+    # geth's error for the items of a batch that it had no time to process.
+    "request timed out",
 )
 SIZE_LIMIT_WORDS = ("results", "range", "more than")
-"""Phrases of errors about oversized log queries, which share the rate limit codes."""
+"""Phrases in errors that mean a log query was too large. Providers use the same error
+codes for these errors as for rate limits.
+"""
 HEADER_NOT_FOUND = "header not found"
 """The error from a load-balanced provider whose backend does not have the block yet."""
 BATCH_REFUSED = -32600
 PROGRESS_S = 2.0
 SECRET_CHARACTERS = 8
-"""Minimum length of a URL part that is masked as a secret. Shorter parts are words such
-as "v3".
+"""Parts of the upstream URL and header values with at least this many characters are
+masked in error messages. Shorter parts, such as "v3", are not secrets.
 """
 
 log = logging.getLogger("chandlery.dev")
@@ -103,7 +108,7 @@ class OriginClient:
     """A client for one upstream node. It connects on the first request."""
 
     def __init__(self, settings: ForkSettings) -> None:
-        """Start the client's thread. Raises ForkRefused for a malformed header."""
+        """Start the client's thread. Raises ForkRefused for a malformed HTTP header."""
         self.settings = settings
         self._headers = settings.header_fields
         self.shown = shown_url(settings.url)
@@ -231,10 +236,11 @@ class OriginClient:
         return self._in_order(answers)
 
     def _limit_in(self, found: Any) -> Failure | None:
-        """Return the rate limit error if it applies to the whole request.
+        """Return the rate limit error in a response body, if the error applies to the
+        whole HTTP request. Otherwise return None.
 
-        Proxies send it as a bare error object, or in a response without the request's
-        id.
+        Proxies send such an error as a bare error object, or in a JSON-RPC response
+        without the request's id.
         """
         if not isinstance(found, Mapping) or "result" in found:
             return None
@@ -325,7 +331,10 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
 
 
 def _is_refused(found: Any) -> bool:
-    """Return whether a whole batch was rejected (in an array by geth and Erigon)."""
+    """Return whether a response body rejects a whole JSON-RPC batch.
+
+    Most nodes send a single error object. geth and Erigon wrap it in an array.
+    """
     if not isinstance(found, list):
         return isinstance(found, dict)
     errors = [answer.get("error") for answer in found if isinstance(answer, dict)]
@@ -359,13 +368,13 @@ PORTS = {"http": 80, "https": 443}
 
 
 def has_restarted(url: str, since_s: float) -> bool:
-    """Return whether the local server at `url` started after the time `since_s`.
+    """Return whether the local server at `url` started after the Unix time `since_s`.
 
-    A restarted dev chain is a new chain on the same port, so responses cached from its
-    predecessor would be wrong. Remote nodes are assumed to serve lasting chains.
-
-    The result is True for another user's server, whose start time is unknown, and False
-    if nothing listens on the port.
+    A restarted dev chain is a new chain on the same port, so responses cached before
+    the restart would be wrong. A remote node is assumed to always serve the same chain,
+    so the result for it is False. The result is also False if nothing listens on the
+    port. It is True if another user owns the server, because then its start time is
+    unknown.
     """
     parts = urlsplit(url)
     if not _is_here(parts.hostname or ""):

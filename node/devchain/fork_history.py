@@ -36,15 +36,18 @@ RANGE_LIMIT_WORDS = (
 """Phrases in the errors of nodes that limit the size of a log query."""
 JOINED = ("gasUsedRatio", "blobGasUsedRatio", "reward")
 OVERLAPPING = ("baseFeePerGas", "baseFeePerBlobGas")
-"""The fee history fields that have an extra entry for the next block."""
+"""The `eth_feeHistory` fields whose lists have an extra entry for the block after the
+requested range.
+"""
 
 
 async def logs_before(
     ask: Ask, forked: int, request: Mapping[str, Any], head: int
 ) -> tuple[list[Any], bool]:
-    """Return the logs up to the forked block, and whether they complete the request.
+    """Fetch the matching logs up to the forked block from the upstream node.
 
-    `head` is the default for a missing `fromBlock` or `toBlock`.
+    Return the logs, and whether they cover the whole requested range. `head` is the
+    default for a missing `fromBlock` or `toBlock`.
     """
     if request.get("blockHash") is not None:
         return await ask("eth_getLogs", [dict(request)]), True
@@ -157,8 +160,8 @@ BLOCK_METHODS = {
     "trace_block": 0,
     "trace_replayBlockTransactions": 0,
 }
-"""The index of the block parameter in each method that reads a block. The upstream node
-answers for the forked block too.
+"""Maps each JSON-RPC method that reads a block to the position of its block parameter.
+Requests for the forked block or an earlier one go to the upstream node.
 """
 STATE_METHODS = {
     "eth_getBalance": 1,
@@ -174,8 +177,9 @@ STATE_METHODS = {
     "eth_simulateV1": 1,
     "debug_traceCall": 1,
 }
-"""The index of the block parameter in each method that reads state. The state at the
-forked block is answered locally, because it may have been edited.
+"""Maps each JSON-RPC method that reads state to the position of its block parameter.
+Requests for blocks before the forked block go to the upstream node. The forked block's
+state is read locally, because the user may have edited it.
 """
 BLOCKS = ("eth_getBlockByNumber", "eth_getBlockByHash")
 READS = ("eth_getBalance", "eth_getTransactionCount", "eth_getCode", "eth_getStorageAt")
@@ -196,7 +200,9 @@ LOCAL = object()
 
 
 class ForkHistory:
-    """Wraps a dev chain's methods. Without a fork, they behave as before."""
+    """Wraps a dev chain's JSON-RPC handlers to send requests about pre-fork blocks to
+    the upstream node. If the chain is not a fork, the wrappers have no effect.
+    """
 
     def __init__(self, chain: MiningChain, dispatcher: Dispatcher) -> None:
         self._chain = chain
@@ -239,7 +245,7 @@ class ForkHistory:
         if len(self._filters) > MAX_FILTERS:
             del self._filters[next(iter(self._filters))]
 
-    # -- before the fork
+    # -- requests about blocks from before the fork
 
     async def _from_origin(
         self, origin: Origin, name: str, params: list[Any], handler: Handler
@@ -254,7 +260,8 @@ class ForkHistory:
             found, is_all = await logs_before(ask, origin.number, params[0], head)
             if is_all or not found:
                 return found if is_all else LOCAL
-            # The fork does not store the forked block's logs, so none is repeated.
+            # Both ranges include the forked block, but no log appears twice: the local
+            # chain stores no logs for that block.
             own = {**params[0], "fromBlock": hex(origin.number)}
             return found + await handler([own])
         if name == "eth_getFilterLogs" and params and params[0] in self._filters:

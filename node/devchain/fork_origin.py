@@ -135,7 +135,9 @@ class Cache:
             "SELECT question, answer FROM answers "
             "WHERE block = ? AND question BETWEEN ? AND ?"
         )
-        for name in methods:  # Use key ranges, to avoid reading large logs and traces.
+        # Query only each method's key range, so that large cached logs and traces are
+        # not read.
+        for name in methods:
             start = f'["{name}"'
             for question, answer in self._rows(query, (block, start, start + "~")):
                 method, params = orjson.loads(question)
@@ -204,14 +206,14 @@ FEES: dict[int, Sequence[str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Replay:
-    """An upstream block up to one of its transactions, for forking at that point.
+    """The first transactions of an upstream block, for forking in the middle of it.
 
     The transactions are re-executed on the parent block with their original timestamp,
     base fee and coinbase. They keep their hashes in the resulting block.
     """
 
     header: Header
-    """A stand-in for the upstream block's header."""
+    """The upstream block's header, converted to the local header type."""
     transactions: tuple[bytes, ...]
 
     def run(self, executor: DevExecutor, parent: Header) -> Sealed:
@@ -227,10 +229,10 @@ class Replay:
 
 
 def encoded_all(transactions: Sequence[Mapping[str, Any]]) -> tuple[bytes, ...]:
-    """Return the raw encodings of the JSON transactions that can be replayed.
+    """Convert transactions from JSON to raw bytes, omitting unsupported types.
 
-    Raises RemoteFailed if the last one cannot be, and KeyError, TypeError or ValueError
-    for malformed JSON.
+    Raises RemoteFailed if the last transaction has an unsupported type, and KeyError,
+    TypeError or ValueError for malformed JSON.
     """
     *before, last = transactions
     kind = _kind(last)
@@ -268,7 +270,7 @@ def encoded(tx: Mapping[str, Any], kind: int) -> bytes:
     signature = [_integer(tx["r"]), _integer(tx["s"])]
     if kind == LEGACY:
         return rlp.encode([*_common(tx, kind), _integer(tx["v"]), *signature])
-    # Older nodes send only `v`.
+    # Older nodes send `v` instead of `yParity`.
     parity = tx["v"] if tx.get("yParity") is None else tx["yParity"]
     return _typed(tx, kind, [_integer(parity), *signature])
 
@@ -323,7 +325,9 @@ DEFAULT_BASE_FEE = 10**9
 MAX_UINT64 = 2**64 - 1
 LATEST = "latest"
 CLZ_OF_ONE = "0x60011e60005260206000f3"
-"""Creation code that returns the number of leading zero bits of 1."""
+"""Contract creation code that runs the CLZ (count leading zeros) opcode on 1. It is
+used to test whether the upstream chain supports that opcode.
+"""
 
 
 class Origin:
@@ -389,7 +393,9 @@ class Origin:
         return number
 
     def _may_be_another(self) -> bool:
-        """Return whether a local upstream restarted after the cache was written."""
+        """Return whether the upstream node runs on this machine and was restarted after
+        the cache was written. If so, it may now serve a different chain.
+        """
         since_s = self._cache.written_s
         return since_s > 0 and has_restarted(self.client.settings.url, since_s)
 
@@ -405,7 +411,9 @@ class Origin:
                 self._cache.forget()
 
     def _keep_if_new(self, number: int, block: Mapping[str, Any]) -> None:
-        """Cache a block, first clearing the cache if it has another at this height."""
+        """Cache a block. If a different block is cached at the same height, the chain
+        has changed, so clear the whole cache first.
+        """
         question = _block_question(number)
         [known] = self._cache.find(number, [question])
         if known is not None and block["hash"].encode() not in known:
@@ -428,7 +436,10 @@ class Origin:
             return stand_in(block)
 
     def _find_replay(self, transaction: str) -> int:
-        """Prepare the replay up to `transaction`; return its parent block's number."""
+        """Fetch the transactions to replay in order to fork right after `transaction`.
+
+        Return the number of the block before the one that contains `transaction`.
+        """
         if self._may_be_another():
             self._cache.forget()
         question: Question = "eth_getTransactionByHash", [transaction]
@@ -453,7 +464,8 @@ class Origin:
         return theirs.number - 1
 
     def replayed(self, executor: DevExecutor) -> Sealed | None:
-        """Replay and return the block up to the fork's transaction, if it has one.
+        """For a fork that starts at a transaction, re-execute the upstream block up to
+        that transaction and return the result. For other forks, return None.
 
         The executor is left with the upstream's chain id. Raises RemoteFailed.
         """
@@ -471,8 +483,9 @@ class Origin:
     def hardfork(self) -> Hardfork:
         """Return Osaka if the upstream supports the CLZ opcode, and otherwise Prague.
 
-        Prague runs the contracts of all earlier forks. A block that was cached without
-        this probe gets Prague, so that a cached run still needs no network.
+        Prague can run the contracts of all earlier hard forks. If the cache has this
+        block's state but no result of the CLZ test, Prague is assumed, so that a cached
+        run needs no network.
         """
         question: Question = "eth_call", [{"data": CLZ_OF_ONE}, hex(self.number)]
         [kept] = self._cache.find(self.number, [question])
@@ -493,8 +506,8 @@ class Origin:
         cached. Raises RemoteFailed.
         """
         about = self.number if block is None else block
-        # Earlier releases cached null results, which only mean that a node has pruned
-        # the state.
+        # Treat a cached null as a cache miss. Cache files from earlier releases may
+        # contain nulls, which only mean that the node had pruned the state.
         found = self._cache.find(about, questions)
         kept = [None if answer == b"null" else answer for answer in found]
         wanted = [q for q, known in zip(questions, kept, strict=True) if known is None]
@@ -507,7 +520,9 @@ class Origin:
         return [next(rest) if known is None else orjson.loads(known) for known in kept]
 
     def _ask_node(self, questions: Sequence[Question]) -> list[Any]:
-        """Send requests upstream. The first batch also checks the fork block hash."""
+        """Send requests to the upstream node. The first batch also verifies that the
+        node's hash of the forked block matches the cached one.
+        """
         if self._is_certain or not self.number:
             return self.client.ask(questions)
         block, *answers = self.client.ask([_block_question(self.number), *questions])
@@ -543,7 +558,7 @@ class Origin:
         return self._known(zip(questions, answers, strict=True))
 
     def remembered(self) -> Known:
-        """Return all state that earlier runs cached for the forked block."""
+        """Return the forked block's state as far as it is already in the disk cache."""
         return self._known(self._cache.all(self.number, STATE_METHODS))
 
     def _known(self, answers: Any) -> Known:
@@ -632,19 +647,20 @@ def _hash(text: str) -> Hash32:
 
 
 def _number_ahead(block: Mapping[str, Any]) -> int:
-    """Return the offset of `block.number` as contracts see it.
+    """Return the difference between `block.number` as contracts see it and the block's
+    real number.
 
-    On Arbitrum they see the L1 block number. On other chains the offset is 0.
+    On Arbitrum, contracts see the L1 block number. On other chains the difference is 0.
     """
     below = block.get("l1BlockNumber")
     return 0 if below is None else int(below, 16) - int(block["number"], 16)
 
 
 def stand_in(block: Mapping[str, Any]) -> Header:
-    """Return a local header for an upstream block, with that block's real hash.
+    """Convert an upstream block from JSON to a local header that keeps the real hash.
 
-    The hash is not computed, because the upstream header may have other fields. Raises
-    KeyError, TypeError or ValueError.
+    The hash is copied instead of computed, because the upstream chain's headers may
+    have different fields. Raises KeyError, TypeError or ValueError.
     """
 
     def number(name: str, default: int = 0) -> int:

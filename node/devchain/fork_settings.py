@@ -1,6 +1,6 @@
-"""The settings of a fork, with anvil's names and defaults.
+"""The settings for forking another chain, with anvil's names and defaults.
 
-The URL and the headers may contain a provider's API key, so they are never shown.
+The URL and the HTTP headers may contain a provider's API key, so they are never shown.
 """
 
 import re
@@ -51,7 +51,9 @@ class ForkSettings:
     """Whether to cache upstream responses on disk."""
 
     def __post_init__(self) -> None:
-        """Raise ForkRefused for a malformed hash, or if `block` is set as well."""
+        """Raise ForkRefused if `transaction_hash` is malformed or combined with
+        `block`.
+        """
         if self.transaction_hash is None:
             return
         if self.block is not None:
@@ -66,9 +68,10 @@ class ForkSettings:
         object.__setattr__(self, "transaction_hash", self.transaction_hash.lower())
 
     def starting(self, start: Mapping[str, Any]) -> "ForkSettings":
-        """Return these settings with the `block` or `transaction_hash` in `start`.
+        """Return a copy of these settings with a different fork point.
 
-        With neither, the fork starts at the latest block. Raises ForkRefused.
+        `start` may have the key "block" or "transaction_hash". With neither, the fork
+        starts at the latest block. Raises ForkRefused.
         """
         return replace(self, **{"block": None, "transaction_hash": None, **start})
 
@@ -85,9 +88,10 @@ class ForkSettings:
 
 
 def named_settings(named: Mapping[str, Any], own_chain_id: int | None) -> ForkSettings:
-    """Build settings from a test mark's `fork_*` arguments, without that prefix.
+    """Build ForkSettings from the `fork_*` keyword arguments of a test's dev chain.
 
-    Raises TypeError or ForkRefused.
+    The keys of `named` have the "fork_" prefix already removed. Raises TypeError or
+    ForkRefused.
     """
     known = [f.name for f in fields(ForkSettings)]
     for name in named:

@@ -7,14 +7,15 @@
     ...  # anything, even anvil_reset
     await checkpoints.restore(kept)
 
-A snapshot refers to a state that must still exist, but a reset, a rollback, a reorg or
-a revert to an older snapshot removes blocks and edits. Checkpoints therefore record
-every step and replay the ones that are missing.
+A snapshot can be restored only while its state still exists. A reset, a rollback, a
+reorg or a revert to an older snapshot can destroy that state. A checkpoint survives
+these operations: every change to the chain (a `Step`) is recorded, and restoring a
+checkpoint replays the changes that were undone.
 
-Blocks can also be replayed on a different state. A shared fixture may be set up while
-the first test that uses it is running, so its blocks lie on top of that test's blocks.
-After the test is undone, the fixture's blocks are mined again with the same
-transactions, numbers and timestamps.
+Blocks can also be replayed on a different state. pytest may set up a shared fixture in
+the middle of a test, so the fixture's blocks come after the test's blocks. Undoing the
+test removes both. The fixture's blocks are then mined again with the same transactions,
+numbers and timestamps.
 """
 
 from collections.abc import Mapping, Sequence
@@ -75,7 +76,10 @@ class Snapshots:
         self._next = 0
 
     async def snapshot(self) -> int:
-        """Store a snapshot and return its number. Raises RpcError at the limit."""
+        """Store a snapshot and return its number.
+
+        Raises RpcError if MAX_SNAPSHOTS snapshots are already stored.
+        """
         if len(self.kept) >= MAX_SNAPSHOTS:
             raise server_error(
                 f"the limit of {MAX_SNAPSHOTS} snapshots is reached; revert to one of "
@@ -100,7 +104,10 @@ class Snapshots:
             )
 
     async def revert(self, number: int) -> bool:
-        """Revert to a snapshot, deleting it and all later ones; False if unknown."""
+        """Revert to a snapshot, and delete it and all later snapshots.
+
+        Return False if there is no snapshot with this number.
+        """
         async with self.chain.lock:
             found = self.kept.get(number)
             if found is None:
@@ -159,7 +166,9 @@ class Snapshots:
             chain.begin_anew()
 
     async def move_to(self, base: ForkBase) -> None:
-        """Switch the chain to another base, and delete all snapshots."""
+        """Restart the chain from the genesis or forked block in `base`, and delete all
+        snapshots.
+        """
         async with self.chain.lock:
             self.chain.move_to(base)
             self.kept = {}
@@ -170,7 +179,9 @@ class CannotBringBack(Exception):
 
 
 class _Made(NamedTuple):
-    """A node in the linked list of steps, with the position that the step led to."""
+    """One entry in the linked list of changes to the chain. `place` is the chain's
+    height, state snapshot id and chain id after the change.
+    """
 
     before: "_Made | None"
     step: Step
@@ -188,15 +199,15 @@ class Checkpoint(NamedTuple):
 
 
 class Checkpoints:
-    """Records every step of a chain, so that any checkpoint can be restored."""
+    """Records every change to a chain, so that any checkpoint can be restored."""
 
     def __init__(self, snapshots: Snapshots) -> None:
         self._snapshots, self._chain = snapshots, snapshots.chain
         self._first = self._chain.place
         self._newest: _Made | None = None
         self._left: tuple[ChainPosition, _Made | None] = self._first, None
-        """The starting position and latest step of the home base, while on another
-        base.
+        """The saved values of `_first` and `_newest` from before a reset switched to
+        another fork. They are restored when the chain switches back.
         """
         self._chain.on_step.subscribe(self._remember)
 
@@ -226,7 +237,7 @@ class Checkpoints:
 
     @property
     def steps(self) -> list[Step]:
-        """The steps that led from the first block to the current state."""
+        """The changes (blocks, edits and so on) that led to the current state."""
         found, newest = [], self._newest
         while newest:
             found.append(newest.step)
@@ -240,7 +251,10 @@ class Checkpoints:
         return Checkpoint(now, dict(self._snapshots.kept), self._newest, base)
 
     async def restore(self, kept: Checkpoint) -> None:
-        """Restore a checkpoint. Raises CannotBringBack if its steps fail to replay."""
+        """Restore a checkpoint, replaying any of its changes that have been undone.
+
+        Raises CannotBringBack if the replay fails.
+        """
         chain = self._chain
         async with chain.lock:
             if chain.executor is not kept.base.executor:
@@ -259,10 +273,11 @@ class Checkpoints:
                 ) from error
             self._snapshots.set_as(kept.now)
             self._snapshots.kept = dict(kept.numbered)
-        self._newest = kept.newest  # The replayed steps equal the original ones.
+        # Reuse the checkpoint's list of changes, which the replay reproduced.
+        self._newest = kept.newest
 
     async def _replay(self, place: ChainPosition, steps: Sequence[Step]) -> None:
-        """Rewind to `place`, and apply `steps` from there."""
+        """Rewind the chain to the position `place`, then apply `steps`."""
         chain = self._chain
         chain.do(("rewind", (place.height, place.mark)))
         if steps:
@@ -273,7 +288,9 @@ class Checkpoints:
 
 
 def _parted(now: _Made | None, then: _Made | None) -> tuple[_Made | None, list[Step]]:
-    """Return the last common step of two histories, and the rest of `then`."""
+    """Compare two linked lists of chain changes. Return their last shared entry, and
+    the changes that follow that entry in the list `then`.
+    """
     lost: list[Step] = []
     while now is not then:
         if then and (not now or then.depth >= now.depth):
@@ -288,14 +305,17 @@ def _parted(now: _Made | None, then: _Made | None) -> tuple[_Made | None, list[S
 
 
 class Made(NamedTuple):
-    """A step, with its receipts if it is a block."""
+    """A change to the chain. If the change is a block, its receipts are included."""
 
     step: Step
     receipts: tuple[bytes, ...]
 
 
 def made_by(chain: MiningChain, steps: Sequence[Step]) -> list[Made]:
-    """Pair each of the chain's latest `steps` with its receipts."""
+    """Pair each change in `steps` with its block's receipts, if it is a block.
+
+    The blocks must still be on the chain.
+    """
     found = []
     for kind, content in steps:
         sealed = chain.sealed.at(content.header.number) if kind == "block" else None
@@ -306,9 +326,11 @@ def made_by(chain: MiningChain, steps: Sequence[Step]) -> list[Made]:
 def remade(
     executor: DevExecutor, parent: Header, like: Header, raws: Sequence[bytes]
 ) -> Sealed:
-    """Mine `raws` on `parent` with the number, time, fee and coinbase of `like`.
+    """Mine the transactions `raws` in a new block on top of `parent`.
 
-    This call is blocking. Raises BlockInvalid if a transaction cannot be included.
+    The block copies its number, timestamp, base fee and coinbase from the header
+    `like`. This call is blocking. Raises BlockInvalid if a transaction cannot be
+    included.
     """
     env = replace(BlockEnv.of(like), gas_limit=min(like.gas_limit, MAX_GAS))
     mark, limits = executor.mark(), BuildLimits(env.gas_limit, MAX_BYTES, MAX_MS)
@@ -323,10 +345,10 @@ def remade(
 
 
 async def repeat(chain: MiningChain, made: Sequence[Made]) -> bool:
-    """Replay steps on the latest state, and return whether that succeeded.
+    """Replay recorded blocks and edits on the latest state; return True on success.
 
-    Nothing changes if a transaction now has a different receipt, for example because it
-    depended on state that was undone.
+    If a transaction now gets a different receipt, the whole replay is undone. That can
+    happen if the transaction depended on state that no longer exists.
     """
     async with chain.lock:
         start = chain.place
@@ -375,7 +397,9 @@ async def _add(
 def _nonces_before(
     chain: MiningChain, raws: Sequence[bytes]
 ) -> dict[Address, AccountOverride]:
-    """Return the nonce overrides for senders whose earlier transactions were undone."""
+    """Return overrides that raise each sender's nonce to that of its first transaction
+    in `raws`. The nonce is too low if the sender's earlier transactions were undone.
+    """
     first: dict[Address, int] = {}
     for info in chain.executor.recover(raws):
         if not isinstance(info, TxError):

@@ -1,11 +1,10 @@
-"""Persists a dev chain as a journal: one JSON line per step, replayed on restart.
+"""Saves a dev chain as a journal: one JSON line per change, replayed on restart.
 
 The first line holds the genesis and, for a fork, the forked block. The other lines
-record blocks, runs of skipped blocks, edits, chain id changes and rewinds, in order.
-
-Each line is written after its step but not synced, so the journal survives a process
-crash but not necessarily a power loss. Settings for future blocks (coinbase, time, gas
-limit, base fee) are not persisted.
+record blocks, series of skipped empty blocks, state edits, chain id changes and
+rewinds, in order. Each line is written after its change but without fsync, so the
+journal survives a process crash but not necessarily a power loss. Settings for future
+blocks (coinbase, time, gas limit, base fee) are not saved.
 """
 
 import json
@@ -40,7 +39,9 @@ REFUSALS = (
     TypeError,
     ValueError,
 )
-"""The exceptions that replaying a damaged or foreign step can raise."""
+"""The exceptions that replaying a journal line can raise if the line is corrupt or
+belongs to another chain.
+"""
 
 
 class JournalError(Exception):
@@ -50,7 +51,10 @@ class JournalError(Exception):
 
 
 class Journal:
-    """A dev chain's journal. After `open` and `restore`, every step is appended."""
+    """The file that records every change to a dev chain.
+
+    Call `open` and then `restore`. After that, each change is appended to the file.
+    """
 
     def __init__(self, path: Path, steps: list[dict[str, Any]]) -> None:
         self._path = path
@@ -90,10 +94,10 @@ class Journal:
         return cls(path, steps)
 
     def fork_settings(self, asked: ForkSettings | None) -> ForkSettings | None:
-        """Return the stored chain's fork settings, or None if it is not a fork.
+        """Return the fork settings of the saved chain, or None if it is not a fork.
 
-        For a new chain, return `asked`. Raises ForkRefused if `asked` contradicts the
-        journal.
+        `asked` holds the settings that the user requested. They are returned unchanged
+        if no chain is saved yet. Raises ForkRefused if they contradict the journal.
         """
         if not self._steps:
             return asked
@@ -124,9 +128,9 @@ class Journal:
 
     @property
     def number_ahead(self) -> int | None:
-        """The stored fork's offset of `block.number` (see `ForkedExecutor`).
+        """The offset that the saved fork adds to `block.number` as contracts see it.
 
-        It is 0 for journals of earlier releases, and None for a new chain.
+        It is 0 if the journal does not record an offset, and None for a new chain.
         """
         if not self._steps:
             return None
@@ -134,11 +138,16 @@ class Journal:
 
     @property
     def has_gas_cap(self) -> bool | None:
-        """Whether EIP-7825 applies to the stored chain; None for a new chain."""
+        """Whether the saved chain caps the gas per transaction (EIP-7825); None if no
+        chain is saved yet.
+        """
         return self._steps[0].get(GAS_CAP) is not False if self._steps else None
 
     def restore(self, chain: MiningChain, has_gas_cap: bool = True) -> None:
-        """Replay all steps, then record new ones. Raises JournalError."""
+        """Replay the saved changes on `chain`, then start recording new changes.
+
+        Raises JournalError.
+        """
         first = _first(chain) | ({} if has_gas_cap else {GAS_CAP: False})
         if self._steps and _forked_hash(self._steps[0]) != _forked_hash(first):
             raise JournalError(
@@ -175,7 +184,8 @@ def _first(chain: MiningChain) -> dict[str, Any]:
         begun = chain.sealed.at(chain.first.height)
         if begun is not None and begun.hashes:  # The fork starts at a transaction.
             block["transaction"] = f"0x{begun.hashes[-1].hex()}"
-        ahead = getattr(chain.executor, "number_ahead", 0)  # Only a fork has it.
+        # Only the executor of a forked chain has `number_ahead`.
+        ahead = getattr(chain.executor, "number_ahead", 0)
         if ahead:
             block["number_ahead"] = ahead
         line["forked"] = block

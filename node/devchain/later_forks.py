@@ -1,7 +1,9 @@
-"""Finds opcodes and precompiles in a trace that need a later hard fork.
+"""Finds opcodes and precompiles in a trace that the chain's hard fork does not have
+yet.
 
-Such an opcode fails with a bare "invalid opcode", and such a precompile is an empty
-account that accepts every call. Neither shows that the chain's hard fork is the cause.
+An unsupported opcode fails with a bare "invalid opcode". An unsupported precompile acts
+as an empty account that accepts every call. Neither symptom tells the user that the
+hard fork is the cause, so this module produces hints.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,7 +27,7 @@ SPELLINGS = {
     for name, (code, _) in OPCODES.items()
     for spelling in (name, f"opcode {code:#x} not defined")
 }
-"""Maps the struct logger's names for these opcodes to their keys in OPCODES."""
+"""Maps each way in which an opcode trace may name an opcode to its key in OPCODES."""
 LATER_PRECOMPILES = {
     f"0x{at:040x}": (name, fork)
     for prefix, fork in (
@@ -47,9 +49,11 @@ def has_invalid_opcode(call: Mapping[str, Any]) -> bool:
 def hints(
     fork: Hardfork, call: Mapping[str, Any], steps: Sequence[Mapping[str, Any]]
 ) -> tuple[str, ...]:
-    """Return a hint for each opcode or precompile used that `fork` lacks.
+    """Return a hint for each opcode or precompile that a call used but that does not
+    exist in the hard fork `fork`.
 
-    `call` is the callTracer result. `steps` is the struct logger's and may be empty.
+    `call` is the callTracer result. `steps` is the opcode-level trace, and may be
+    empty.
     """
     used = {}
     for step in steps:

@@ -67,13 +67,17 @@ from chandlery.node.rpc.service import RpcService
 CHAIN_ID = 31_337
 CONFIG, GAS_PRICE = "eth_config", "eth_gasPrice"
 RISING, SHARED = "rising", "shared"
-"""The timestamp modes: strictly increasing, or allowed to equal the parent's."""
+"""The two modes for block timestamps. RISING: each is greater than the parent block's.
+SHARED: a block may have the same timestamp as its parent.
+"""
 GAS_LIMIT = 30_000_000
 SINCE_PRAGUE = (HISTORY, WITHDRAWALS, CONSOLIDATIONS)
 MAX_BATCH = 1_000
 """Maximum number of requests in one JSON-RPC batch."""
 MAX_LOGS = 10_000_000
-"""Maximum number of logs in a response. The only client is the chain's owner."""
+"""Maximum number of logs in a JSON-RPC response. The limit is generous because a dev
+chain serves only the developer who runs it.
+"""
 ALL_BLOCKS = 2**63 - 1
 MAX_BODY_BYTES = 2 * MAX_PACKED_BYTES + 1_000
 """Maximum size of a request body, large enough to pass any dump to `loadState`."""
@@ -107,8 +111,8 @@ class DevSettings:
     block time, blocks are mined only on request.
     """
     timestamps: str = RISING
-    """"rising" or "shared". With "shared", a block may have its parent's timestamp, as
-    on a validator network.
+    """Either "rising" or "shared". With "shared", a block may have the same timestamp
+    as its parent, as on a validator network.
     """
     gas_limit: int = GAS_LIMIT
     """The block gas limit. By default, a fork keeps the upstream's limit."""
@@ -119,8 +123,8 @@ class DevSettings:
     """Maximum size of a contract's code in bytes. Creation code may be twice as large.
     """
     compat: str = ""
-    """The dev chain to imitate, such as "anvil" or "hardhat". It prefixes the client
-    version, which some tools check.
+    """The dev chain to imitate, such as "anvil" or "hardhat". The name is prepended to
+    the client version, which some tools check.
     """
     mnemonic: str = field(default=MNEMONIC, repr=False)
     """The BIP-39 mnemonic from which the funded accounts are derived."""
@@ -129,7 +133,9 @@ class DevSettings:
     balance: int = BALANCE_WEI
     """The initial balance of each account, in wei."""
     timestamp: int | None = None
-    """The Unix time of the first block, from which the clock runs; None means now."""
+    """The Unix time of the first block; None means now. The chain's clock continues
+    from this time.
+    """
     number: int = 0
     """The number of the first block."""
     base_fee: int | None = None
@@ -141,7 +147,8 @@ class DevSettings:
     mixed_mining: bool = False
     """Whether transactions are mined immediately even though a block time is set."""
     slots_in_an_epoch: int = 0
-    """Number of blocks by which `safe` lags the head; `finalized` lags by twice that.
+    """Number of blocks by which the block tag `safe` lags the head. The tag `finalized`
+    lags by twice as many.
     """
     print_traces: bool = False
     """Whether to log the call tree of every transaction."""
@@ -156,18 +163,22 @@ class DevSettings:
     rpc: RpcConfig = field(default_factory=lambda: dev_rpc())
     """The settings of the JSON-RPC server, as an RpcConfig."""
     enable_tx_gas_limit: bool = False
-    """Whether to cap a transaction's gas (EIP-7825), as an explicit osaka also does."""
+    """Whether to cap the gas per transaction (EIP-7825). Explicitly setting `hardfork`
+    to "osaka" also enables the cap.
+    """
     derivation_path: str = ""
     """The derivation path of the accounts' keys; empty selects m/44'/60'/0'/0."""
 
     @property
     def has_gas_cap(self) -> bool:
-        """Whether a new chain enforces EIP-7825, if its hard fork has it."""
+        """Whether a new chain caps the gas per transaction (EIP-7825), provided that
+        its hard fork includes that EIP.
+        """
         return self.enable_tx_gas_limit or self.hardfork is not None
 
 
 class DevChainExposed(Exception):
-    """The dev chain would listen on a non-loopback address without a token."""
+    """The dev chain would listen on a non-loopback address without an access token."""
 
     exit_code = 3
 
@@ -240,8 +251,10 @@ class DevNode:
             print_traces(self.chain, self.report.explainer, settings.sources)
 
     def _add_forking(self, settings: DevSettings) -> None:
-        """Register `anvil_reset`. The wrappers for pre-fork history add overhead, so
-        they are installed only once there is a fork.
+        """Register the `anvil_reset` method.
+
+        The handlers that forward requests to an upstream node slow down every request,
+        so they are installed only when the chain becomes a fork.
         """
         self._has_history = False
 
@@ -283,7 +296,8 @@ class DevNode:
         forks = journal.fork_settings(settings.fork) if journal else settings.fork
         genesis = journal.genesis if journal else None
         if journal is not None and journal.has_gas_cap is not None:
-            cap = journal.has_gas_cap  # A stored chain keeps its rules.
+            # A saved chain keeps the hard fork and gas cap that it was created with.
+            cap = journal.has_gas_cap
             settings = replace(settings, hardfork=None, enable_tx_gas_limit=cap)
         if forks is not None:
             ahead = journal.number_ahead if journal else None
@@ -323,9 +337,9 @@ class DevNode:
 def plain_base(
     settings: DevSettings, keys: list[PrivateKey], genesis: Genesis | None = None
 ) -> ForkBase:
-    """Return the base of a non-fork chain. Raises ExecutorUnavailable.
+    """Create the starting block and executor of a chain that is not a fork.
 
-    Pass `genesis` to resume a stored chain.
+    Pass `genesis` to resume a saved chain. Raises ExecutorUnavailable.
     """
     genesis = genesis or dev_genesis(settings, keys)
     executor = open_dev_executor(settings.executor, genesis, settings.has_gas_cap)

@@ -49,7 +49,7 @@ Trace = Callable[[Mapping[str, Any]], Awaitable[Any]]
 
 
 class Explained(NamedTuple):
-    """A transaction's console output and failure reason, which is empty on success."""
+    """A transaction's console output, and its failure reason ("" if it succeeded)."""
 
     printed: list[str]
     failure: str = ""
@@ -67,7 +67,7 @@ class Traced(NamedTuple):
     calls: Mapping[str, Any]
     """The result of callTracer."""
     steps: Sequence[Mapping[str, Any]] | None
-    """The struct logger's steps; None if they were not needed or were too many."""
+    """The opcode-level trace; None if it was not needed or was too long."""
     is_transaction: bool
 
 
@@ -89,7 +89,9 @@ class Explainer:
         chain.on_step.subscribe(self._look)
 
     def follow(self, call: Callable[[Traced], None], with_steps: bool) -> None:
-        """Trace every transaction and call from now on, and pass each to `call`."""
+        """Trace every transaction and call from now on, and pass each trace to the
+        callback `call`.
+        """
         self._on_traced, self._needs_steps = call, with_steps
 
     @property
@@ -103,7 +105,7 @@ class Explainer:
 
     @property
     def _is_outdated(self) -> bool:
-        """Whether contracts may use something that only a later fork has."""
+        """Whether the chain runs an older hard fork than the latest supported one."""
         return self._fork < max(Hardfork)
 
     def _wants_steps(self, trace: Mapping[str, Any]) -> bool:
@@ -117,9 +119,11 @@ class Explainer:
         return bool(self._sources)
 
     def _look(self, step: Step) -> None:
-        """Set `prints` if a step adds code that contains the console's address.
+        """Set `self.prints` if a new block or state edit contains the console.log
+        address.
 
-        Until then, successful transactions need no trace for console output.
+        While `self.prints` is False, no contract can print, so successful transactions
+        need not be traced for console output.
         """
         kind, content = step
         if self.prints:
@@ -130,7 +134,7 @@ class Explainer:
             self.prints = any(NAME in (c.code or b"") for c in content.values())
 
     async def explain(self, block: Block) -> list[Explained]:
-        """Explain each transaction of a block.
+        """Return the console output and failure reason of each transaction in a block.
 
         The list is empty if the block no longer exists or takes too long to trace.
         """
@@ -153,10 +157,13 @@ class Explainer:
         ]
 
     async def explain_call(self, trace: Trace) -> Explained:
-        """Explain a call, which `trace` re-executes. Raises RpcError."""
+        """Return a call's console output and failure reason. Raises RpcError.
+
+        `trace` is a function that re-executes the call with the given tracer options.
+        """
         tree, steps = await trace({"tracer": CALL_TRACER.name}), None
         if self._wants_steps(tree):
-            with contextlib.suppress(RpcError):  # The call has too many steps.
+            with contextlib.suppress(RpcError):  # The opcode trace may be too long.
                 steps = await trace(PLAIN_STEPS.options)
         return self._explained(self._chain.head.digest, tree, steps)
 
@@ -167,7 +174,10 @@ class Explainer:
         steps: Any,
         is_transaction: bool = False,
     ) -> Explained:
-        """Explain a trace, reading contract code from the state of block `digest`."""
+        """Extract the console output and failure reason from a trace.
+
+        Contract code is read from the state of the block with hash `digest`.
+        """
         ran = steps["structLogs"] if steps else None
         if self._on_traced is not None:
             self._on_traced(Traced(digest, trace, ran, is_transaction))
@@ -190,7 +200,7 @@ class Explainer:
 
 
 def _steps_of(view: StateView, block: bytes, count: int) -> list[Any]:
-    """Return each transaction's struct logger result, or None if it is too long."""
+    """Return each transaction's opcode trace, or None for a trace that is too long."""
     try:
         return view.trace_block(block, PLAIN_STEPS)
     except ValueError:
@@ -208,7 +218,8 @@ def _steps_of(view: StateView, block: bytes, count: int) -> list[Any]:
 def origin_of(trace: Mapping[str, Any]) -> tuple[Mapping[str, Any], int]:
     """Return the call in which a failure began, and its depth below the top call.
 
-    A caller that reverts with the same data as its last subcall only propagates it.
+    If a call reverts with the same data as its last subcall, the failure is attributed
+    to that subcall.
     """
     where, depth = trace, 0
     while where.get("calls"):
@@ -281,8 +292,8 @@ def _called(call: Mapping[str, Any]) -> Iterator[Address]:
 
 
 WRITE_EVERY_S = 0.02
-"""The interval at which buffered lines are logged as one record. A record per
-transaction would cost a sixth of the transaction's own CPU time.
+"""Seconds between writes of the buffered log lines. Logging each transaction separately
+would add about a sixth to its CPU time.
 """
 
 
@@ -302,7 +313,9 @@ class ChainLog:
         self._tasks: set[asyncio.Task[None]] = set()
         self._lines: list[str] = []
         self.logs_hints = True
-        """Whether to log hints about later forks; False if a subscriber shows them."""
+        """Whether to log hints that a contract needs a later hard fork. A subscriber
+        that shows the hints itself sets this to False.
+        """
         self._hinted: set[str] = set()
         self._stop = chain.heads.subscribe(self._on_head)
 
@@ -314,12 +327,15 @@ class ChainLog:
             task.cancel()
 
     async def settled(self) -> None:
-        """Wait until all mined transactions have been explained."""
+        """Wait until the traces of all mined transactions have been processed."""
         while self._tasks:
             await asyncio.wait(self._tasks)
 
     def tell(self, source: str, explained: Explained) -> None:
-        """Log the console output and failure of the transaction or call `source`."""
+        """Log the console output and failure reason of a transaction or call.
+
+        `source` is the transaction's hash or the JSON-RPC method's name.
+        """
         self.on_explained.publish((source, explained))
         for hint in explained.hints:
             if self.logs_hints and hint not in self._hinted:
@@ -389,13 +405,14 @@ EXPLAINED = (CALL, "eth_estimateGas", SEND, TRANSACT)
 
 
 class ExplainedCalls:
-    """Wraps the methods that run a call, to log its console output and failure."""
+    """Wraps `eth_call` and similar methods to log console output and failures."""
 
     def __init__(
         self, report: ChainLog, methods: Mapping[str, Handler], sender: str
     ) -> None:
-        """Wrap the EXPLAINED handlers in `methods`, which must also hold TRACE.
+        """Wrap the JSON-RPC handlers that are listed in EXPLAINED.
 
+        `methods` must contain those handlers and the one for `debug_traceCall`.
         `sender` is the default sender of transactions.
         """
         self._report = report
@@ -418,7 +435,9 @@ class ExplainedCalls:
                 is_invalid = error.message.startswith(INVALID_OPCODE)
                 if has_words and (is_invalid or error.code == EXECUTION_REVERTED):
                     later = await self._tell(name, raw)
-                    if later and is_invalid:  # Clients parse revert messages.
+                    # Add the hint only to "invalid opcode" errors. Revert messages must
+                    # stay unchanged, because clients parse them.
+                    if later and is_invalid:
                         raise server_error(f"{error.message}: {later[0]}") from None
                 raise
             if name == CALL and explainer.traces_all:
@@ -428,7 +447,9 @@ class ExplainedCalls:
         return run
 
     async def _tell(self, name: str, raw: Any) -> tuple[str, ...]:
-        """Trace and log the call, and return its hints about later forks."""
+        """Trace and log a call. Return hints about features that it used but that need
+        a later hard fork.
+        """
         params = Params(raw, 4)
         request = params.object(0)
         if name == SEND:
@@ -438,7 +459,7 @@ class ExplainedCalls:
             "blockOverrides": params.raw(3),
         }
         block = params.raw(1) or ("latest" if name == CALL else "pending")
-        with contextlib.suppress(RpcError):  # The call takes too long to trace.
+        with contextlib.suppress(RpcError):  # Tracing may time out.
             explained = await self._report.explainer.explain_call(
                 lambda options: self._methods[TRACE](
                     [request, block, {**overrides, **options}]

@@ -23,8 +23,9 @@ from chandlery.node.primitives.keccak import to_checksum_address
 TOKEN_VARIABLE = f"{PREFIX}RPC_TOKEN"
 NOISY = ("eth", "aiohttp", "asyncio")
 GC_THRESHOLDS = (20_000, 20, 50)
-"""Higher garbage collection thresholds. A chain only grows, and scanning its blocks at
-Python's default rate would cost a tenth of each transaction's time.
+"""Thresholds that make Python's garbage collector run less often. The chain's blocks
+stay in memory, and scanning them at the default rate would add about a tenth to each
+transaction's time.
 """
 
 
@@ -56,8 +57,8 @@ async def _run(settings: DevSettings, load: Path | None, dump: Path | None) -> N
     try:
         stopped = asyncio.Event()
         loop = asyncio.get_running_loop()
-        # Install the handlers first: a program that reads the URL may send a signal
-        # immediately.
+        # Install the signal handlers before printing the URL. A program that waits for
+        # the URL may send a signal immediately afterwards.
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, stopped.set)
         url = await node.serve()

@@ -1,9 +1,10 @@
-"""Long runs of empty blocks, which a dev chain skips instead of executing them.
+"""Long series of empty blocks, which a dev chain adds without executing them.
 
-The headers of such a run are computed on demand. Hashing them in order would take as
-long as mining them, so a block's hash is a prefix that identifies the run, followed by
-the block's number. Only the last block has the real hash of its header, because the
-executor builds on it.
+The headers of these blocks are computed on demand. Computing their real hashes would
+take as long as mining them, because each hash depends on the previous one. So each
+block gets a synthetic hash: a prefix that identifies the series, followed by the block
+number. Only the last block has the real hash of its header, because the executor builds
+the next block on it.
 """
 
 from dataclasses import replace
@@ -29,7 +30,7 @@ class SkippedBlocks:
         self._templates = _until_fees_settle(parent, last - parent.number, rules)
 
     def header(self, number: int) -> Header:
-        """Return the header of block `number`, which must be in the run."""
+        """Return the header of block `number`, which must be one of these blocks."""
         distance = number - self.parent.number
         parent_hash = self._digest(number - 1)
         header = replace(
@@ -44,13 +45,18 @@ class SkippedBlocks:
         return header
 
     def number_of(self, digest: Hash32) -> int | None:
-        """Return the height of a block in the run, except the last; otherwise None."""
+        """Return the height of the skipped block with hash `digest`.
+
+        Return None for any other hash, and for the hash of the last skipped block.
+        """
         number = int.from_bytes(digest[PREFIX_BYTES:])
         is_inside = self.parent.number < number < self.last
         return number if is_inside and digest.startswith(self._prefix) else None
 
     def recent_digests(self) -> list[Hash32]:
-        """Return the hashes that BLOCKHASH can read after the run, oldest first."""
+        """Return the hashes of the latest skipped blocks, oldest first, as far back as
+        the BLOCKHASH opcode can read.
+        """
         first = max(self.parent.number, self.last - VISIBLE_HASHES) + 1
         earlier = map(self._digest, range(first, self.last))
         return [*earlier, self.header(self.last).digest]
@@ -62,9 +68,9 @@ class SkippedBlocks:
 
 
 def _until_fees_settle(parent: Header, most: int, rules: HeaderRules) -> list[Header]:
-    """Return consecutive empty headers until their fees stop falling.
+    """Return headers of consecutive empty blocks, until their base fees stop falling.
 
-    All later blocks of the run have the same fees as the last header.
+    All further empty blocks have the same fees as the last returned header.
     """
     found: list[Header] = []
     while len(found) < most:

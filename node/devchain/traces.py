@@ -27,13 +27,15 @@ from chandlery.node.execution.calls import revert_reason
 from chandlery.node.primitives.keccak import keccak256, to_checksum_address
 from chandlery.node.primitives.types import Address
 
-# Solidity's `console.log` and Vyper's `print` call an address without a contract, with
-# the values as arguments. Sources: Hardhat's console.sol (the signatures), vyper
-# builtins/functions.py (Print).
+# Solidity's `console.log` and Vyper's `print` work by calling the address CONSOLE,
+# which has no code. The values to print are the call's arguments. Sources: Hardhat's
+# console.sol (the signatures), vyper builtins/functions.py (Print).
 
 CONSOLE = "0x000000000000000000636f6e736f6c652e6c6f67"
 NAME = b"console.log"
-"""The console's address in ASCII. Any code that prints contains these bytes."""
+"""The console.log address is this ASCII text, padded with zeros. The bytecode of any
+contract that prints therefore contains these bytes.
+"""
 PRINTABLE = ("uint256", "string", "bool", "address")
 SINGLE = ("int256", "bytes", *(f"bytes{size}" for size in range(1, 33)))
 MAX_LOG_ARGUMENTS = 4
@@ -53,7 +55,7 @@ def printed(trace: Mapping[str, Any]) -> Iterator[str]:
 
 def line_of(data: bytes) -> str:
     """Format one console.log call as text, or as hex if its signature is unknown."""
-    # Importing eth_abi would be a third of a dev chain's startup time.
+    # Imported late, because eth_abi would take a third of a dev chain's startup time.
     from eth_abi.abi import decode
     from eth_abi.exceptions import DecodingError, ParseError
     from eth_abi.grammar import parse
@@ -83,13 +85,16 @@ def _signatures() -> dict[bytes, tuple[str, ...]]:
     selectors = {}
     for types in known:
         for spelt in (types, [names.get(kind, kind) for kind in types]):
-            # Older versions of Hardhat's console.sol hash `uint` and `int`.
+            # Older versions of Hardhat's console.sol compute selectors from `uint` and
+            # `int` instead of `uint256` and `int256`.
             selectors[keccak256(f"log({','.join(spelt)})".encode())[:4]] = types
     return selectors
 
 
 def _formatted(values: Sequence[Any]) -> str:
-    """Join values with spaces. A leading string may have JavaScript placeholders."""
+    """Join console.log arguments with spaces. If the first argument is a string, its
+    placeholders, such as %s, are first filled with the following arguments.
+    """
     if len(values) > 1 and isinstance(values[0], str):
         rest = list(values[1:])
 
@@ -139,7 +144,8 @@ PRECOMPILES = (
 """The precompiles' names, indexed by address."""
 
 Paint = Callable[[str, str], str]
-"""A function that styles text for display, given the text's role and the text."""
+"""A function that colours text. It takes a style name, such as "error", and the text.
+"""
 
 
 class _Branch(NamedTuple):
@@ -158,9 +164,10 @@ class Contracts:
         codes: Mapping[Address, bytes],
         published: Mapping[str, Abi],
     ) -> None:
-        """Match the contracts in `codes` against `sources`.
+        """Identify contracts by looking up their bytecode in `sources`.
 
-        `published` holds further ABIs by name, for data that no source decodes.
+        `codes` maps addresses to bytecode. `published` holds extra ABIs by contract
+        name, which are used if no ABI in `sources` can decode some data.
         """
         self._sources = sources
         self.names: dict[Address, str] = {}
@@ -180,13 +187,18 @@ class Contracts:
         return self.names.get(at) or to_checksum_address(at)
 
     def interfaces(self, at: Address | None) -> Iterator[Interface]:
-        """Yield the contract's own interface, then the merged one of all contracts."""
+        """Yield the ABI decoders to try for the address `at`: first the one for that
+        contract, then one that merges the ABIs of all contracts.
+        """
         if at in self._own:
             yield self._own[at]
         yield self._all
 
     def creating(self, code: bytes) -> SourceMap | None:
-        """Return the source map of creation code, which arguments may follow."""
+        """Return the source map for the creation code `code`, or None if it is unknown.
+
+        `code` may end with constructor arguments.
+        """
         return self._sources.creating(code)
 
 
@@ -257,7 +269,9 @@ class _Printer:
         return f"✗ {text}"
 
     def _first(self, at: Address | None, method: str, *data: Any) -> str | None:
-        """Return the result of `method` from the first interface that can decode."""
+        """Decode `data` with each ABI decoder for the contract `at`, and return the
+        first result that is not None. `method` names the decoder's method to call.
+        """
         for interface in self._contracts.interfaces(at):
             found: str | None = getattr(interface, method)(*data)
             if found is not None:

@@ -1,13 +1,16 @@
-"""`chandlery_transact`, the method behind the Python contract API's transactions.
+"""The JSON-RPC method `chandlery_transact`, with which the Python test API sends
+transactions.
 
-It differs from eth_sendTransaction so that a transaction behaves like its call. Without
-a `gas` field it gets ample gas, because the minimum with which the outer call succeeds
-may starve an inner call whose failure is caught.
+Unlike eth_sendTransaction, it ensures that a transaction has the same outcome as the
+equivalent eth_call. Without a `gas` field, the transaction gets ample gas instead of an
+estimated minimum. With the minimum, an inner call could run out of gas unnoticed, if
+the contract catches that failure.
 
-Any address can send it, and no balance is topped up. Instead, the transaction is free
-if its sender has no key or cannot pay. It is also free if paying would change its
-outcome, because the EVM deducts the cost of the whole gas limit from the sender's
-balance during execution.
+Any address can be the sender, and its balance is never topped up. Instead, the
+transaction pays no fee if the chain lacks the sender's key or the sender cannot afford
+the fee. It also pays no fee if paying would change its outcome. That can happen because
+the EVM deducts the cost of the whole gas limit from the sender's balance before
+execution.
 """
 
 from collections.abc import Sequence
@@ -38,7 +41,9 @@ from chandlery.node.rpc.signing import fill
 
 TRANSACT = "chandlery_transact"
 SPARE_GAS = 50_000
-"""Extra gas for a transaction that shares a block, since the state may still change."""
+"""Gas added to a transaction's estimate when automine is off. Other transactions in the
+same block may change the state and make this one more expensive.
+"""
 
 
 class AnySenderMethods:
@@ -61,8 +66,8 @@ class AnySenderMethods:
     async def transact(self, raw: Any) -> str:
         """Send a transaction and return its hash. Params: [transaction].
 
-        Unless it has a `gas` field, a transaction that would fail is rejected with its
-        call's error.
+        A transaction without a `gas` field is simulated first. If the simulation fails,
+        its error is returned and nothing is sent.
         """
         chain, request = self._chain, dict(Params(raw, 1).object(0))
         call = parse_call(request, self._gas_cap)
@@ -99,15 +104,16 @@ class AnySenderMethods:
     def _with_gas(
         self, call: Call, env: BlockEnv, view: StateView
     ) -> tuple[Call, CallResult]:
-        """Return the call with its gas limit set, and the call's outcome.
+        """Choose a gas limit for `call`. Return the updated call and its outcome.
 
-        With automine, it gets the maximum gas. Otherwise transactions must share a
-        block, so it gets a smaller amount that gives the same outcome. This call is
-        blocking. Raises RpcError if the call fails.
+        With automine, the call gets the maximum gas. Without automine, several
+        transactions must fit into one block, so the call gets a smaller limit that
+        gives the same outcome. This method blocks. Raises RpcError if the call fails.
         """
         call = replace(call, gas=min(call.gas, view.scratch(env).max_gas))
         ample = _outcome(view, call, env, {})
-        if ample.error:  # Rerun it, because tracers word some errors differently.
+        # Rerun the call without a tracer to get the standard error message.
+        if ample.error:
             raise_on_failure(view.call(call, env, {}))
         gas = max(ample.gas_spent, ample.gas_used) * 3 // 2 + SPARE_GAS
         while gas < call.gas and not self._chain.automine:
@@ -120,7 +126,9 @@ class AnySenderMethods:
 def _outcome(
     view: StateView, call: Call, env: BlockEnv, overrides: Overrides
 ) -> CallResult:
-    """Return a call's result, with the storage slots that it used as its `trace`."""
+    """Run a call and return its result. The result's `trace` field holds the storage
+    slots that the call accessed.
+    """
     scratch = view.scratch(env)
     if overrides:
         scratch.edit(overrides)

@@ -1,8 +1,8 @@
 """`chandlery dev --validators N`: a validator network with a dev chain's accounts.
 
-Keys, balances and chain id are those of the dev chain, so that its tests can run
-against consensus unchanged, as long as they use no cheat methods, which do not exist
-here.
+The network has the same keys, balances and chain id as a dev chain. Tests written for a
+dev chain can therefore run against real consensus unchanged. Cheat methods such as
+`anvil_setBalance` are not available.
 """
 
 import contextlib
@@ -40,7 +40,10 @@ def network_plan(
     executor: str = "auto",
     mnemonic: str = MNEMONIC,
 ) -> NetworkPlan:
-    """Return the plan of a network with a dev chain's accounts, on free peer ports."""
+    """Return the configuration of a validator network with a dev chain's accounts.
+
+    The peer-to-peer ports are chosen automatically.
+    """
     consensus = calibrate(executor).fit(ConsensusConfig(), validators)
     return NetworkPlan(
         validators=validators,

@@ -108,7 +108,7 @@ class _Encoder:
         self._left = MAX_VALUES
 
     def hash_struct(self, name: Any, value: object) -> bytes:
-        """Return EIP-712's hashStruct. Keys that the type lacks are ignored."""
+        """Return EIP-712's hashStruct of `value`, ignoring fields not in its type."""
         if not isinstance(name, str) or name not in self._types:
             raise ValueError("its primaryType is not one of its types")
         if not isinstance(value, dict):
@@ -135,7 +135,9 @@ class _Encoder:
         return _atomic(kind, value, at)
 
     def _type_hash(self, name: str) -> bytes:
-        """Return EIP-712's typeHash, which includes the referenced types, sorted."""
+        """Return EIP-712's typeHash of a struct type. The hash also covers the
+        definitions of all struct types that it refers to, sorted by name.
+        """
         known = self._type_hashes.get(name)
         if known is None:
             found, unseen = {name}, [name]
@@ -209,7 +211,9 @@ def _short(name: str) -> str:
 
 
 Encode = Callable[[Transaction, Address], bytes]
-"""A function that encodes a complete transaction from a sender for the pool."""
+"""A function that takes a transaction and its sender, and returns the raw bytes to
+submit to the transaction pool.
+"""
 
 PERSONAL_PREFIX = b"\x19Ethereum Signed Message:\n"
 
@@ -255,7 +259,9 @@ class WalletMethods:
         """
         sender = parse_address(self._with_sender(request)["from"], "from")
         if not self._is_impersonated(sender):
-            self._key(sender)  # Report an unknown account before funds or gas.
+            # Raise now if the sender's key is unknown, before any error about funds or
+            # gas.
+            self._key(sender)
             has_blobs = request.get("blobs") is not None
             if self._chain.has_blobs and request.get(HASHES) and not has_blobs:
                 raise invalid_params("blob transaction without its blobs")
@@ -268,8 +274,8 @@ class WalletMethods:
     async def sign_transaction(self, raw: Any) -> str | dict[str, Any]:
         """Sign a transaction and return {raw, tx}, as geth does and web3.py expects.
 
-        In anvil compatibility mode, return only the raw transaction. The next nonce is
-        filled in but not consumed.
+        In anvil compatibility mode, return only the raw transaction. A missing nonce is
+        set to the sender's next nonce, which is not reserved.
         """
         request = self._with_sender(Params(raw, 1).object(0))
         sender = parse_address(request["from"], "from")
@@ -295,8 +301,9 @@ class WalletMethods:
         request = _naming(request, await self._sidecar_of(request))
         if request.get("nonce") is not None:
             return await self._fill_and_submit(request, sender, encode)
-        # The lock is held until the transaction is mined or pending, because the gas,
-        # outcome and nonce of the sender's next transaction may depend on it.
+        # Hold the sender's lock until this transaction is mined or in the pool. The
+        # nonce and gas estimate of the sender's next transaction may depend on this
+        # one.
         async with self.sender_locks.of(sender):
             return await self._fill_and_submit(request, sender, encode)
 
@@ -317,7 +324,9 @@ class WalletMethods:
         return await asyncio.to_thread(Sidecar.of_request, request)
 
     def encode(self, tx: Transaction, sender: Address) -> bytes:
-        """Return the raw transaction: signed, or marked for an impersonated sender."""
+        """Return the raw signed transaction. For an impersonated sender, it has a fake
+        signature that contains the sender's address.
+        """
         if self._is_impersonated(sender):
             return _marked(tx, sender)
         return _signed(tx, self._key(sender))
@@ -366,7 +375,9 @@ class WalletMethods:
 
 
 def _naming(request: Mapping[str, Any], sidecar: Sidecar | None) -> Mapping[str, Any]:
-    """Return the request with the versioned hashes of its sidecar added."""
+    """Return a copy of the transaction request with `blobVersionedHashes` filled in
+    from the blob sidecar, if there is one.
+    """
     if sidecar is None:
         return request
     return {**request, HASHES: list(map(hex_data, sidecar.hashes))}

@@ -53,7 +53,9 @@ class AbiEntry(NamedTuple):
 
 
 class Interface:
-    """A decoder for one or more merged ABIs. If selectors collide, the first wins."""
+    """A decoder for one or more merged ABIs. If several ABI entries have the same
+    selector, the first entry is used.
+    """
 
     def __init__(self, abi: Abi, name: Name = to_checksum_address) -> None:
         self._name = name
@@ -87,7 +89,10 @@ class Interface:
         return self._shown(entry, data[SELECTOR_BYTES:])
 
     def answer(self, data: bytes, output: bytes) -> str | None:
-        """Format the return values of the call `data`; None if it is unknown."""
+        """Format `output`, the return data of the call whose call data is `data`.
+
+        Return None if the called function is unknown.
+        """
         entry = self.functions.get(data[:SELECTOR_BYTES])
         return None if entry is None else self.values(entry.outputs, output)
 
@@ -139,7 +144,9 @@ class Interface:
         return None if entry is None or values is None else f"{entry.name}({values})"
 
     def _indexed(self, value: Value, word: bytes) -> str:
-        """Format an indexed argument. For a reference type, only its hash is known."""
+        """Format an indexed event argument. Strings, bytes, arrays and structs appear
+        as a hash, because the log stores only their hash.
+        """
         is_hashed = value.kind in ("string", "bytes") or value.kind[-1] in ")]"
         found = None if is_hashed else _decode([value], word)
         return f"0x{word.hex()}" if found is None else self._text(value, found[0])

@@ -43,7 +43,9 @@ from chandlery.node.execution.calls import ERROR, PANIC
 from chandlery.node.primitives.keccak import keccak256
 
 LAST_STEPS = 1000
-"""Maximum number of instructions before a failure that are searched for its line."""
+"""Maximum number of executed instructions that are searched, backward from a failure,
+to find the failing source line.
+"""
 KNOWN_CODES = 1_000
 INDEX_FILE_KEYS = frozenset({"source_id_to_path", "buildInfo"})
 """Keys that mark Foundry's and Hardhat's index files, which are not artifacts."""
@@ -64,8 +66,9 @@ class Sources:
         self._errors: Interface | None = None
         self._more = Interface(())
         self.more_errors: Callable[[], Interface] | None = None
-        """Returns further custom errors, such as those of a whole project. It is called
-        only for an error that is otherwise unknown.
+        """An optional function that returns more custom error definitions, such as
+        those of a whole project. It is called only if no known contract defines an
+        error.
         """
         self.of = lru_cache(KNOWN_CODES)(self._of)
         """Returns the source map of the contract with the given code, or None."""
@@ -83,8 +86,8 @@ class Sources:
         return found
 
     def add(self, contracts: Iterable[Compiled]) -> None:
-        """Add contracts. Of two records of one contract, the one with more source files
-        is kept.
+        """Add compiled contracts. If a contract is already known, keep the version
+        whose source map covers more files.
         """
         for made in contracts:
             key = made.path, made.name, made.runtime
@@ -111,7 +114,9 @@ class Sources:
                 yield from made.statements().values() if made else ()
 
     def title_of(self, known: SourceMap) -> str:
-        """Return a contract's name for reports, with its file if the name is shared."""
+        """Return a contract's name for reports. If contracts in several files have that
+        name, prefix it with the file's path.
+        """
         paths = {made.path for made in self.contracts if made.name == known.name}
         return f"{known.path}:{known.name}" if len(paths) > 1 else known.name
 
@@ -135,7 +140,10 @@ class Sources:
         return self._more
 
     def creating(self, code: bytes) -> SourceMap | None:
-        """Return the source map of creation code, which arguments may follow."""
+        """Return the source map for the creation code `code`, or None if it is unknown.
+
+        `code` may end with constructor arguments.
+        """
         made = [at.map.creation for at in self.contracts if at.is_made_by(code)]
         return _longest([known for known in made if known])
 
@@ -212,16 +220,16 @@ def _interface(document: object) -> tuple[Mapping[str, Any], ...]:
 
 
 def last_counters(steps: Sequence[Mapping[str, Any]], depth: int) -> list[int]:
-    """Return the last program counters at call depth `depth`, newest first.
+    """Return the last program counters executed at call depth `depth`, newest first.
 
-    `steps` come from the struct logger. The top-level call has depth 0.
+    `steps` is an opcode-level trace. The top-level call has depth 0.
     """
     found: list[int] = []
     for step in reversed(steps):
         if step["depth"] == depth + 1:
             found.append(int(step["pc"]))
         elif found and step["depth"] <= depth:
-            break  # The call began here.
+            break  # Earlier steps belong to the caller.
         if len(found) == LAST_STEPS:
             break
     return found
@@ -324,10 +332,10 @@ class Project:
         return found
 
     def _library(self, place: str, user: Compiled) -> Compiled:
-        """Return the library for a link placeholder. Raises SourcesError.
+        """Return the library that a linker placeholder refers to. Raises SourcesError.
 
-        A placeholder holds a hash of the name since Solidity 0.5, and the truncated
-        name in earlier versions.
+        Since Solidity 0.5, a placeholder holds a hash of the library's name. In earlier
+        versions it holds the truncated name.
         """
         for known in self._all_compiled():
             digest = f"${keccak256(known.full_name.encode()).hex()[:34]}$"
@@ -344,7 +352,10 @@ class Project:
                     yield from _read(path)
 
     def _candidates(self, path: str, own: str) -> Iterator[Compiled]:
-        """Yield the contracts named `own`, from the most current kind of source."""
+        """Yield the contracts whose name is `own`.
+
+        Vyper sources are preferred, then compiler output, then Vyper interface files.
+        """
         for again in (False, True):
             files = self._index(again)
             sources = [at for at in files.get(f"{own}.vy", ()) if _is_at(path, at)]
@@ -352,7 +363,9 @@ class Project:
                 yield from self._compiled_vyper(sources)
                 return
             outputs = list(files.get(f"{own}.json", ()))
-            if again:  # Manual compiler output may have any file name.
+            # On the second pass, also read other JSON files: output from running a
+            # compiler by hand may have any file name.
+            if again:
                 outputs += filter(_is_output, chain.from_iterable(files.values()))
             known = [*self.sources.contracts, *chain.from_iterable(map(_read, outputs))]
             named = [at for at in known if at.name == own and _is_at(path, at.path)]
@@ -446,7 +459,7 @@ def _read(path: Path) -> list[Compiled]:
 def _errors_in(path: Path) -> tuple[Mapping[str, Any], ...]:
     try:
         return _errors_as_of(path, path.stat().st_mtime_ns)
-    except OSError:  # The link is dangling, or a build has just removed the file.
+    except OSError:  # A broken symlink, or a build has just removed the file.
         return ()
 
 

@@ -33,14 +33,18 @@ from chandlery.node.devchain.sources.source_map import (
 from chandlery.node.execution.calls import PANIC, revert_reason
 from chandlery.node.primitives.keccak import keccak256
 
-# Some source positions in Solidity code are misleading. The optimizer merges identical
-# blocks and keeps the position of only one, so the last steps of a `require` may map to
-# a line of another function. The compiler's helper functions also contain constants
-# that map to the line of one of their callers.
+# Some source positions in Solidity bytecode are misleading. The optimizer merges
+# identical basic blocks and keeps the position of only one. The last instructions of a
+# `require` may therefore map to a line of another function. Compiler-generated helper
+# functions also contain constants that map to the line of one of their callers.
 #
-# A block counts as shared if it can only fail and several places jump to it, if several
-# calls return to it, or if only shared blocks lead to it. Function calls are marked in
-# source maps and do not count. Source: libevmasm, BlockDeduplicator.
+# A basic block is treated as shared between statements in three cases:
+# - The block always fails, and several places jump to it.
+# - Several function calls return to the block.
+# - Only shared blocks lead to the block.
+#
+# Jumps that the source map marks as function calls are not counted. Source: libevmasm,
+# BlockDeduplicator.
 
 JUMP, JUMPDEST, ISZERO = 0x56, 0x5B, 0x15
 FAILS = frozenset({0xFD, 0xFE})
@@ -69,7 +73,8 @@ class _Block:
     target: int | None = None
     """The start of the block's only successor, if that is statically known."""
     jumps: list[int] = field(default_factory=list)
-    """The program counters that jump or fall through to this block."""
+    """The program counters of the instructions that jump or fall through to this block.
+    """
     returns: list[int] = field(default_factory=list)
     """The program counters of the calls that return to this block."""
 
@@ -88,10 +93,11 @@ def instructions_of(code: bytes) -> Iterator[Instruction]:
 def unclear_counters(
     instructions: Sequence[Instruction], jumps: Sequence[str], helpers: Set[int]
 ) -> frozenset[int]:
-    """Return the program counters of shared blocks and of compiler-made helpers.
+    """Return the program counters whose source positions are unreliable.
 
-    `jumps` holds each instruction's jump mark from the source map. `helpers` holds the
-    program counters that map to a whole contract.
+    They belong to compiler-generated helper functions, or to basic blocks that several
+    statements share. `jumps` holds each instruction's jump type from the source map.
+    `helpers` holds the program counters that map to a whole contract.
     """
     blocks, entries = _blocks(instructions, jumps)
     unclear, is_helper = set(), False
@@ -166,7 +172,9 @@ MAX_DEPTH = 500
 HARDHAT_PROJECT = "project/"
 """The path prefix under which Hardhat 3 compiles a project's own files."""
 PUSH20 = 0x73
-"""A PUSH20 or PUSH32 of zeros is a gap for a library address or an immutable."""
+"""In compiled code, a PUSH20 or PUSH32 of zeros reserves space for a library address or
+an immutable variable, which is filled in later.
+"""
 PLACEHOLDER = re.compile(r"__.{36}__")
 """Matches the placeholder for the address of an unlinked library."""
 TOKEN = re.compile(
@@ -178,7 +186,10 @@ TOKEN = re.compile(
 END = re.compile(
     rb"//[^\n]*|/\*.*?\*/|\"(?:[^\"\\\n]|\\.)*\"|'(?:[^'\\\n]|\\.)*'|[(){};]", re.DOTALL
 )
-"""Matches the tokens that end a statement outside parentheses, and those to skip."""
+"""Matches the tokens needed to find where a Solidity statement ends: braces, semicolons
+and parentheses. It also matches comments and strings, so that their contents are
+skipped.
+"""
 BLANK = re.compile(rb"(?:\s|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
 CONTRACT = re.compile(rb"(?:abstract\s+)?(?:contract|library)\b")
 IGNORED = (b"/", b'"', b"'")
@@ -202,7 +213,7 @@ class _Source:
         self._bodies = list(_bodies(content))
 
     def line_at(self, position: int) -> int:
-        """Return the 1-based line number of a position."""
+        """Return the 1-based line number of the byte offset `position`."""
         return bisect_right(self._starts, position)
 
     def column_of(self, position: int) -> int:
@@ -229,7 +240,7 @@ class _Source:
         return begun.end() if begun else position, self._ends[at]
 
     def has_both(self, first: int, second: int) -> bool:
-        """Return whether two positions are in the same function."""
+        """Return whether two byte offsets are in the same function."""
         at, other = (bisect_right(self._bodies, (each, 0)) for each in (first, second))
         return at == other
 
@@ -260,10 +271,12 @@ class SourceFiles:
         given: Mapping[str, Any] | None = None,
         hashes: Mapping[str, Any] | None = None,
     ) -> None:
-        """Index the files in `paths`, which are searched for near the file `near`.
+        """Prepare to read the source files in `paths`, which maps source ids to paths.
 
-        `given` holds embedded contents and `hashes` the metadata's hashes, both by
-        path. A file that changed after compilation yields no source lines.
+        `near` is the compiler's output file; sources are searched for in its parent
+        folders. `given` holds the source texts embedded in that output, and `hashes`
+        holds the sources' hashes, both by path. A file that changed after compilation
+        yields no source lines.
         """
         self._paths = paths
         self._near = near
@@ -293,7 +306,9 @@ class SourceFiles:
         return given.encode() if isinstance(given, str) else self._from_disk(path)
 
     def _from_disk(self, path: str) -> bytes | None:
-        """Return a file's content if it is the content that was compiled."""
+        """Read a source file. Return None if it is missing or changed since
+        compilation.
+        """
         at = find_source(path, self._near)
         if at is None:
             return None
@@ -323,7 +338,9 @@ REASONS = {
     0x12: re.compile(rb"[/%]|mod\b"),
     0x32: re.compile(rb"\["),
 }
-"""For each panic code, a pattern that the panicking statement must contain."""
+"""Maps a Solidity panic code to a pattern that matches the source text of statements
+that can cause that panic.
+"""
 FUNCTION = re.compile(rb"(?:function|modifier)\s+(\w+)")
 
 
@@ -341,7 +358,7 @@ class SourceRange(NamedTuple):
 
 
 class Placed(NamedTuple):
-    """An instruction with its source range and jump mark."""
+    """An instruction with its source range and its jump type from the source map."""
 
     code: Instruction
     place: SourceRange
@@ -367,16 +384,17 @@ class _Ambiguous(Exception):
 
 
 class _Failures:
-    """Finds the failed statement from a call's revert data and last instructions.
+    """Finds the statement that failed, from a call's revert data and last instructions.
 
     If the result is ambiguous, no statement is reported. Every instruction has a source
-    range, but not always that of its own statement:
+    range, but the range is not always in the statement that was executing:
 
-    - A constant maps to where it is written, whichever statement pushes it.
-    - A compiler-generated helper maps to the whole contract. The call to it has a
-      usable range; if the helper was inlined, the comparison in it has one.
-    - The optimizer merges identical statement endings and keeps one range. Each jump to
-      the merged code still maps to its own statement.
+    - A constant maps to its definition, whichever statement uses it.
+    - A compiler-generated helper function maps to the whole contract. The call to the
+      helper has a usable range. If the helper was inlined, its comparison instruction
+      has a usable range.
+    - The optimizer merges identical code at the ends of statements and keeps only one
+      range. Each jump to the merged code still maps to its own statement.
     """
 
     def __init__(
@@ -393,7 +411,10 @@ class _Failures:
     def find(
         self, counters: Sequence[int], output: bytes
     ) -> tuple[SourceFile, int] | None:
-        """Return the failure's file and line, if known; `counters` are newest first."""
+        """Return the source file and line at which a call failed, or None if unknown.
+
+        `counters` are the last executed program counters, newest first.
+        """
         if not self._code.keys() >= set(counters):
             return None
         said = self._said(output)
@@ -417,8 +438,10 @@ class _Failures:
     def _has_rival(
         self, counters: Sequence[int], found: SourceRange, said: Sequence[SourceRange]
     ) -> bool:
-        """Return whether the last branch belongs to another statement with the same
-        revert data. The two statements may share their failure code.
+        """Return whether a statement other than `found` may have caused the failure.
+
+        `said` lists the statements that could produce the revert data. The result is
+        True if the last conditional jump belongs to another one of these statements.
         """
         steps = [self._code[at] for at in counters]
         decisions = (at for at, step in enumerate(steps) if step.code.opcode == JUMPI)
@@ -426,7 +449,7 @@ class _Failures:
         rival = compared and self._statement(compared)
         return rival != found and rival in said
 
-    # -- source ranges
+    # -- helpers for byte ranges in source files
 
     def _text(self, place: SourceRange) -> bytes:
         source = self._files.get(place.file)
@@ -444,7 +467,9 @@ class _Failures:
         return source is not None and source.is_inside(place.start, place.length)
 
     def _are_apart(self, step: Placed, other: SourceRange | None) -> bool:
-        """Return whether `step` maps to a different function than `other` does."""
+        """Return whether the instruction `step` and the source range `other` are in
+        different functions.
+        """
         if other is None or step.place.file != other.file:
             return other is not None
         source = self._files.get(other.file)
@@ -458,7 +483,7 @@ class _Failures:
         start, end = source.statement_at(place.start)
         return SourceRange(start, end - start, place.file)
 
-    # -- evidence from the revert data
+    # -- finding the failed statement from the revert data
 
     def _said(self, output: bytes) -> list[SourceRange]:
         """Return the statements that could have produced this revert data."""
@@ -472,7 +497,7 @@ class _Failures:
 
     @cached_property
     def _statements(self) -> Sequence[SourceRange]:
-        """All statements of the mapped files, including those optimized away."""
+        """All statements in the contract's source files, even those optimized away."""
         return [
             SourceRange(start, end - start, number)
             for number in {each.place.file for each in self._code.values()}
@@ -481,7 +506,9 @@ class _Failures:
         ]
 
     def _words(self, output: bytes) -> re.Pattern[bytes] | None:
-        """Return a pattern that every statement reverting with `output` contains."""
+        """Return a regex for the source text of statements that could revert with the
+        data `output`, or None if the data gives no clue.
+        """
         if output.startswith(PANIC):
             return REASONS.get(int.from_bytes(output[len(PANIC) :], "big"))
         reason = revert_reason(output)
@@ -495,10 +522,12 @@ class _Failures:
     def _errors(self) -> Interface:
         return Interface(self._abi)
 
-    # -- evidence from the executed instructions
+    # -- finding the failed statement from the executed instructions
 
     def _ran(self, counters: Sequence[int]) -> SourceRange:
-        """Return the innermost user function's last range. Raises _Ambiguous."""
+        """Return the source range that was executed last in the innermost function that
+        the user wrote. Compiler-generated helpers are skipped. Raises _Ambiguous.
+        """
         for steps, call in self._functions(counters):
             entry = steps[-1].place
             if call is None:
@@ -510,7 +539,10 @@ class _Failures:
         raise _Ambiguous
 
     def _is_call_of(self, call: SourceRange, function: SourceRange) -> bool:
-        """Return whether `call` names `function` or is a modifier's `_;`."""
+        """Return whether the source range `call` can be a call of `function`.
+
+        It can if its statement contains the function's name or is a modifier's `_;`.
+        """
         name = FUNCTION.match(self._text(function))
         asked = self._text(self._statement(call))
         is_named = name is None or name[1] in asked or asked == b"_;"
@@ -519,10 +551,11 @@ class _Failures:
     def _functions(
         self, counters: Sequence[int]
     ) -> Iterator[tuple[list[Placed], Placed | None]]:
-        """Yield the functions that had not returned, innermost first.
+        """Yield the internal functions that were still running at the failure,
+        innermost first.
 
-        Each item holds the function's instructions, newest first, and the jump that
-        called it.
+        Each item holds the function's executed instructions, newest first, and the jump
+        instruction that called the function.
         """
         steps: list[Placed] = []
         ended = 0
@@ -554,13 +587,16 @@ class _Failures:
         return found
 
     def _is_own(self, step: Placed) -> bool:
-        """Return whether an instruction's range identifies its own statement."""
+        """Return whether an instruction's source range reliably shows which statement
+        was executing. That holds inside function bodies, except for constants.
+        """
         return self._is_inside(step.place) and not step.is_constant
 
     def _own(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
-        """Return the range of `steps[at]` if it identifies a statement, or else None.
+        """Return the source range of the instruction `steps[at]`, or None if that range
+        does not show which statement was executing.
 
-        Raises _Ambiguous for a branch whose statement cannot be identified.
+        Raises _Ambiguous for a conditional jump whose statement cannot be identified.
         """
         step = steps[at]
         if self._is_own(step):
@@ -574,7 +610,10 @@ class _Failures:
         raise _Ambiguous
 
     def _compared(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
-        """Return the range of a JUMPI's condition, if it can make a statement fail."""
+        """Return the source range of the condition that the JUMPI at `steps[at]` tests.
+
+        Return None unless that condition can make a statement fail.
+        """
         for each in steps[at + 2 :]:  # Skip the JUMPI and the PUSH of its target.
             if each.code.opcode != ISZERO or self._is_inside(each.place):
                 if self._is_refusal(each):
@@ -583,9 +622,11 @@ class _Failures:
         return None
 
     def _demand(self, place: SourceRange) -> SourceRange | None:
-        """Return the `require(ok)` for the `bool ok = ...` that contains `place`.
+        """If `place` is in a statement like `bool ok = ...`, return the source range of
+        the matching `require(ok)`.
 
-        Return None unless that is the variable's only use.
+        Return None if there is no such check, or if the variable is also used
+        elsewhere.
         """
         whole, source = self._statement(place), self._files.get(place.file)
         name = TRUTH.match(self._text(whole))
@@ -604,7 +645,11 @@ class _Failures:
         return uses[0] if len(uses) == 1 and demand.match(self._text(uses[0])) else None
 
     def _is_refusal(self, step: Placed) -> bool:
-        """Return whether `step` is part of a condition or a function's entry check."""
+        """Return whether an instruction belongs to a check that can reject a call.
+
+        Such a check is the condition of a `require`, `assert`, `if` or `while`, or a
+        check that the compiler inserts before a function's body.
+        """
         if step.is_constant or not self._is_known(step.place):
             return False
         whole = self._statement(step.place)
@@ -615,10 +660,12 @@ class _Failures:
     def _before_jump(
         self, steps: Sequence[Placed], at: int, found: SourceRange
     ) -> SourceRange | None:
-        """Correct `found` for the jump that led to the label at `steps[at]`.
+        """Check the suspected source range `found` against the jump that led to the
+        JUMPDEST at `steps[at]`.
 
-        Return `found`, or the range of another statement that jumped there, or None if
-        the jump has no usable range. Raises _Ambiguous if several statements remain.
+        Return `found` if it is consistent with the jump. If another statement made the
+        jump, return that statement's range, or None if the jump has no usable range.
+        Raises _Ambiguous if several statements are possible.
         """
         label, *earlier = steps[at:]
         if self._has_one_way(label):
@@ -629,7 +676,7 @@ class _Failures:
         if not self._is_known(label.place):
             jumpers = self._jumpers[label.code.at]
             if len(jumpers) > 1 and all(e.code.opcode != JUMPI for e in steps[:at]):
-                return None  # Several statements share this failure code.
+                return None  # Several statements jump to this revert.
             known = [each for each in jumpers if self._is_inside(each.place)]
             is_other = jumper in known and self._are_apart(jumper, found)
             if is_other or len({self._statement(each.place) for each in known}) > 1:
@@ -646,7 +693,9 @@ class _Failures:
         return jumper.place if self._is_known(jumper.place) else None
 
     def _has_one_way(self, label: Placed) -> bool:
-        """Return whether `label` has one predecessor, so no code was merged there."""
+        """Return whether only one jump leads to the JUMPDEST `label`. If so, the
+        optimizer did not merge code from several statements there.
+        """
         before = self._code.get(label.code.at - 1)
         is_apart = before is not None and before.code.opcode in ENDS
         return is_apart and len(self._jumpers[label.code.at]) == 1
@@ -663,7 +712,8 @@ class _Failures:
 
 CREATION_KEYS = ("bytecode", "bin", "deploymentBytecode")
 RUNTIME_KEYS = ("deployedBytecode", "bin-runtime", "runtimeBytecode")
-"""The artifact keys for code, as used by solc and its tools, --combined-json and Ape.
+"""The JSON keys under which an artifact stores its bytecode. The three variants are
+used by Foundry and Hardhat, by `solc --combined-json`, and by Ape.
 """
 
 
@@ -746,13 +796,14 @@ def _standard(
 def abi_of(entry: Mapping[str, Any]) -> tuple[Mapping[str, Any], ...]:
     """Return the ABI in a contract's entry."""
     abi = entry.get("abi", ())
-    if isinstance(abi, str):  # Up to Solidity 0.7, --combined-json has a string.
+    # Up to Solidity 0.7, --combined-json stores the ABI as a JSON string.
+    if isinstance(abi, str):
         abi = parse_json(abi, "an interface")
     return tuple(abi)
 
 
 def code_of(entry: object) -> MappedCode:
-    """Return the code in an entry, with its source map if it has one."""
+    """Return the bytecode in an artifact's field, with its source map if it has one."""
     if isinstance(entry, str):
         return MappedCode(entry, "")
     if not isinstance(entry, dict):
@@ -760,7 +811,8 @@ def code_of(entry: object) -> MappedCode:
     source_map = entry.get("sourceMap")
     return MappedCode(
         entry.get("object") or entry.get("bytecode") or "",
-        source_map if isinstance(source_map, str) else "",  # Vyper's is an object.
+        # Ignore Vyper's source map, which is an object instead of a string.
+        source_map if isinstance(source_map, str) else "",
     )
 
 
@@ -772,7 +824,10 @@ def compiled(
     creation: MappedCode,
     runtime: MappedCode,
 ) -> Compiled:
-    """Return a contract with a lazy source map. Raises ValueError for invalid hex."""
+    """Return a `Compiled` contract whose source map is built on first use.
+
+    Raises ValueError if the bytecode is not valid hex.
+    """
     for code in (creation, runtime):
         bytes.fromhex(_without_placeholders(code.hex))
 
@@ -832,7 +887,9 @@ def _source_map(known: SourceMap, code: MappedCode, files: SourceFiles) -> Sourc
 
 
 def _positions(text: str) -> Iterator[tuple[SourceRange, str]]:
-    """Yield each instruction's range and jump mark; empty fields repeat the last."""
+    """Parse a compressed source map, yielding each instruction's source range and jump
+    type. An empty field has the same value as in the previous entry.
+    """
     fields = ["0", "0", "-1", "-"]
     for entry in text.split(";") if text else ():
         for at, value in enumerate(entry.split(":")[:4]):
@@ -842,9 +899,9 @@ def _positions(text: str) -> Iterator[tuple[SourceRange, str]]:
 
 
 def _bodies(content: bytes) -> Iterator[tuple[int, int]]:
-    """Yield the (start, end) of each function body, in order.
+    """Yield the (start, end) byte offsets of each function body, in order.
 
-    The source text is scanned because the optimizer leaves no range for functions.
+    The source text is scanned, because optimized source maps lack these ranges.
     """
     start = depth = 0
     is_head = False
@@ -862,9 +919,9 @@ def _bodies(content: bytes) -> Iterator[tuple[int, int]]:
             is_head = text not in (b"{", b"}", b";")
 
 
-# The per-contract artifacts of Hardhat and Foundry contain no sources, and Hardhat's
-# have no source maps. These come from neighbouring files, which are read when a line is
-# needed: Hardhat's build-info, and Foundry's index from source ids to paths.
+# Hardhat and Foundry write one artifact per contract. These artifacts contain no source
+# text, and Hardhat's have no source maps either. The missing data is read on demand
+# from nearby files: Hardhat's build-info, and Foundry's index from source ids to paths.
 
 BUILD_INFO = "build-info"
 KEPT_BUILDS = 4
@@ -894,7 +951,9 @@ def artifact_contract(document: Mapping[str, Any], near: Path) -> Compiled:
 
 
 def _artifact_code(document: Mapping[str, Any], keys: Sequence[str]) -> MappedCode:
-    """Return the code under the first of `keys`, at the top level or in `evm`."""
+    """Return the bytecode stored under the first of `keys` that the artifact has,
+    either at its top level or in its `evm` object.
+    """
     for table in (document, document.get("evm") or {}):
         for key in keys:
             if (code := code_of(table.get(key))).hex:
@@ -911,7 +970,9 @@ def is_artifact(document: object) -> bool:
 
 
 def _hardhats(document: Mapping[str, Any], near: Path, made: Compiled) -> Compiled:
-    """Return `made` with a source map that loads lazily from Hardhat's build-info."""
+    """Return a copy of the contract `made` whose source map is loaded on first use from
+    Hardhat's build-info file.
+    """
 
     def whole() -> Compiled:
         for path in _builds_of(document, near):
@@ -927,9 +988,10 @@ def _hardhats(document: Mapping[str, Any], near: Path, made: Compiled) -> Compil
 
 
 def _builds_of(document: Mapping[str, Any], near: Path) -> Iterator[Path]:
-    """Yield the possible paths of an artifact's build-info.
+    """Yield the possible paths of the build-info file that belongs to an artifact.
 
-    Hardhat 3 names it in the artifact, and Hardhat 2 in an adjacent .dbg.json file.
+    Hardhat 3 stores the build's id in the artifact. Hardhat 2 stores the path in an
+    adjacent .dbg.json file.
     """
     if "buildInfoId" in document:
         for folder in near.absolute().parents[:MAX_PARENTS]:
@@ -948,9 +1010,10 @@ def _built(path: Path, _changed: int) -> list[Compiled]:
 def _numbers(
     own: int, path: str, hashes: Mapping[str, Any], near: Path
 ) -> Mapping[int, str]:
-    """Return the paths by source id for an artifact, from Foundry's index.
+    """Return a mapping from source id to path for an artifact's source files.
 
-    If the index is missing or ambiguous, only the artifact's own file is returned.
+    The mapping is read from Foundry's build-info index. If the index is missing or
+    ambiguous, the mapping holds only the contract's own file.
     """
     found = []
     for folder in near.absolute().parents[:MAX_PARENTS]:

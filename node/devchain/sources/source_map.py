@@ -1,7 +1,8 @@
-"""A compiled contract: its code, its source map and its ABI.
+"""A compiled contract: its bytecode, its source map and its ABI.
 
-Contracts are recognized by their code. Deployment appends Vyper's immutables to the
-code, and writes Solidity's immutables and library addresses into gaps of zeros.
+A deployed contract is recognized by its bytecode, which can differ from the compiler's
+output in two ways. Vyper appends immutable variables to the bytecode. Solidity writes
+immutable variables and library addresses over placeholder zeros.
 """
 
 import re
@@ -12,20 +13,21 @@ from pathlib import Path
 from typing import Any
 
 REVERT_SEARCH_STEPS = 16
-"""Number of instructions before a revert that are searched for its cause, since a
-failed check jumps to revert code that all checks share.
+"""Number of executed instructions to search, backward from a revert, for the check that
+failed. The revert itself does not identify the check, because all checks jump to the
+same revert code.
 """
 CHOICE = re.compile(r"(?:if|elif|for|while|require|assert)\b")
 """Matches the keyword that begins a branching statement."""
 SHARED = "fallback function"
 REFUSALS = frozenset({0xFD, 0xFE})
-"""The opcodes REVERT and INVALID. Other failures, such as running out of gas, are not
-raised deliberately by any line.
-"""
+"""The opcodes REVERT and INVALID, with which a contract fails deliberately."""
 MAX_PARENTS = 5
-"""Maximum number of parent folders searched from an artifact to its project root."""
+"""Maximum number of folders above an artifact that are searched for source files."""
 MIN_CODE_BYTES = 8
-"""Minimum code size for matching by prefix. Shorter code must match exactly."""
+"""Bytecode of at least this size matches deployed code that merely starts with it.
+Shorter bytecode must match the deployed code exactly.
+"""
 
 
 JUMPI = 0x57
@@ -39,7 +41,7 @@ class SourcesError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class SourceFile:
-    """A source file and its lines, which are empty if the file cannot be read."""
+    """A source file's path and lines. `text` is empty if the file cannot be read."""
 
     path: str
     text: tuple[str, ...] = ()
@@ -72,20 +74,26 @@ class SourceMap:
     name: str = ""
     abi: tuple[Mapping[str, Any], ...] = ()
     files: Mapping[int, SourceFile] = field(default_factory=dict)
-    """Maps a program counter to its file, which defaults to `path`."""
+    """Maps a program counter to its source file. Unlisted counters are in `path`."""
     headers: frozenset[int] = frozenset()
     """The program counters that map to a whole definition instead of a statement."""
     gaps: tuple[tuple[int, int], ...] = ()
     """The (start, end) byte ranges that deployment or linking fills in."""
     branches: Mapping[int, tuple[int, int]] = field(default_factory=dict)
-    """Maps a branch's program counter to its statement's column and its jump target."""
+    """Maps the program counter of a conditional jump to a pair: the source column of
+    the branching statement, and the jump's destination.
+    """
     find_failure: "FindFailure | None" = None
-    """Finds a failure's line when the program counters alone are not enough."""
+    """An optional function that finds the failing source line. It is used for Solidity,
+    where the program counters alone are not enough.
+    """
     creation: "SourceMap | None" = None
     """The source map of the contract's creation code, if it is known."""
 
     def is_of(self, code: bytes) -> bool:
-        """Return whether `code` starts with this contract's code, ignoring the gaps."""
+        """Return whether `code` starts with this contract's bytecode, ignoring the
+        bytes that deployment or linking fills in.
+        """
         size = len(self.runtime)
         if size < MIN_CODE_BYTES:
             return bool(size) and code == self.runtime
@@ -103,7 +111,7 @@ class SourceMap:
         return self.files.get(counter) or SourceFile(self.path, self.text)
 
     def statements(self) -> dict[int, tuple[str, int]]:
-        """Return the (path, line) of each program counter in a statement."""
+        """Map each program counter that belongs to a statement to its (path, line)."""
         return {
             counter: (self.file_at(counter).path, line)
             for counter, line in self.lines.items()
@@ -129,9 +137,11 @@ class SourceMap:
         return _shown(self.file_at(mapped), self.lines[mapped], kind)
 
     def _origin(self, counters: Sequence[int]) -> int | None:
-        """Return the last executed instruction that the compiler marked as a check.
+        """Return the program counter that best explains a failure.
 
-        Without such marks, return the last one that belongs to a statement.
+        That is the last executed instruction that the compiler lists as a check in
+        `failures`. If that list does not apply, it is the last executed instruction
+        that belongs to a statement.
         """
         is_refusal = bool(counters) and self.runtime[counters[0]] in REFUSALS
         if self.failures and is_refusal:
@@ -160,9 +170,10 @@ def _shown(file: SourceFile, line: int, kind: str = "") -> str:
 
 
 def find_source(name: str, near: Path) -> Path | None:
-    """Find the source file that a compiler called `name`, or return None.
+    """Find the source file with the relative path `name`, or return None.
 
-    The search covers the working directory and the parent folders of the output `near`.
+    The search covers the working directory and the parent folders of `near`, which is
+    the compiler's output file.
     """
     for folder in (Path(), *near.absolute().parents[:MAX_PARENTS]):
         if (folder / name).is_file():
@@ -171,7 +182,9 @@ def find_source(name: str, near: Path) -> Path | None:
 
 
 LONGEST_GAP = bytes(20)
-"""The shortest run of zeros that a deployment or a linker may overwrite."""
+"""Twenty zero bytes, the size of an address. A sequence of at least this many zeros in
+bytecode may be a placeholder that deployment or linking overwrites.
+"""
 
 
 @dataclass(frozen=True)
@@ -190,8 +203,8 @@ class Compiled:
     runtime: str
     draw: Callable[[], SourceMap] = field(repr=False, compare=False)
     files: int = 1
-    """Number of source files in the map. Of two records of one contract, the one with
-    more files is preferred.
+    """Number of source files that the source map covers. If a contract is loaded twice,
+    the version that covers more files is preferred.
     """
 
     changed: Callable[[], list[str]] = field(default=list, repr=False, compare=False)
@@ -211,7 +224,9 @@ class Compiled:
 
     @cached_property
     def map(self) -> SourceMap:
-        """The source map of the runtime code, which includes the creation code's."""
+        """The source map of the runtime code. Its `creation` field holds the source map
+        of the creation code.
+        """
         return self.draw()
 
     @cached_property
@@ -229,7 +244,9 @@ class Compiled:
 
 
 def _beginning(code: str) -> bytes:
-    """Return the code up to its first gap or placeholder, which never varies."""
+    """Return the part of the bytecode before the first placeholder for a library or an
+    immutable. That part is the same in every deployment.
+    """
     whole = code.removeprefix("0x").partition("_")[0]
     raw = bytes.fromhex(whole[: len(whole) // 2 * 2])
     return raw.partition(LONGEST_GAP)[0]

@@ -1,8 +1,9 @@
 """Reads the output of `vyper -f combined_json`.
 
-For each contract, the output has the code, and the line and failure kind of each
-program counter. Lines may be in imported modules, which the output only numbers in the
-order in which the compiler reads them. Source: vyper semantics/analysis/imports.py.
+For each contract, the output has the bytecode, and a source line and failure kind for
+each program counter. A line may be in an imported module. The output identifies modules
+only by number, in the order in which the compiler reads them. Source: vyper
+semantics/analysis/imports.py.
 """
 
 import hashlib
@@ -45,11 +46,14 @@ IMPORT = re.compile(
     re.MULTILINE,
 )
 BUILTIN = ("ethereum.ercs", "math")
-"""Name prefixes of the compiler's built-in modules, which are not numbered."""
+"""Name prefixes of Vyper's built-in modules, which get no file number in source maps.
+"""
 SUFFIXES = (".vy", ".vyi", ".json")
 
 Span = tuple[int, int, int]
-"""A file number, a first line, and the last line of a top-level definition (or 0)."""
+"""An instruction's source location: (file number, first line, last line). The last line
+is 0 unless the instruction maps to a top-level definition.
+"""
 
 
 def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
@@ -69,7 +73,7 @@ def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
 
 
 def modules_of(document: Mapping[str, Any], near: Path) -> list[Path]:
-    """Return the source files behind Vyper output, as far as they can be found."""
+    """Return the paths of the compiled sources and their imports, where found."""
     modules = _Modules(near)
     for name in document:
         if name != "version":
@@ -78,7 +82,7 @@ def modules_of(document: Mapping[str, Any], near: Path) -> list[Path]:
 
 
 class _Modules:
-    """The files that the compiler read, numbered as the compiler numbers them."""
+    """Assigns each Vyper source file the number that the compiler's source maps use."""
 
     def __init__(self, near: Path) -> None:
         self._near = near
@@ -86,7 +90,10 @@ class _Modules:
         self._files: dict[int, SourceFile] = {}
 
     def begin(self, name: str) -> int:
-        """Number a contract's file and then its imports; return the file's number."""
+        """Assign numbers to the contract file `name` and then to the files it imports.
+
+        Return the number of the contract file.
+        """
         found = find_source(name, self._near)
         if found is None:
             return self._add(Path(name), SourceFile(name))
@@ -213,18 +220,20 @@ def _code_map(
 
 
 def _is_name(text: Sequence[str], line: int, column: int, end: int) -> bool:
-    """Return whether a source range is just a variable name.
+    """Return whether a source range consists of just a variable name.
 
-    Such ranges are unreliable: the compiler maps a variable's first read to its last.
+    Such ranges are unreliable. If a variable is read on several lines, the compiler may
+    attribute the first read to the line of the last read.
     """
     return line <= len(text) and text[line - 1][column:end].isidentifier()
 
 
 def _headers(spans: Mapping[int, Span]) -> frozenset[int]:
-    """Return the program counters that map to a whole definition, not a statement.
+    """Return the program counters that map to a whole definition, not to a statement.
 
-    These are modules, public variables' getters and functions with mapped statements. A
-    function without any, such as one with only `return self.x`, counts as a statement.
+    A definition is a module, the getter of a public variable, or a function. Sometimes
+    no instruction maps to a function's statements, for example if its body is only
+    `return self.x`. Such a function is treated as one statement.
     """
     tops = {
         (file, line, last) for file, line, last in spans.values() if last > line > 1
