@@ -22,7 +22,8 @@ ADDRESS = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
 HEX = re.compile(r"0[xX]((?:[0-9a-fA-F]{2})*)")
 SIZED = re.compile(r"(uint|int|bytes)(\d*)")
 AS_BYTES = {"string": "bytes", "function": "bytes24"}
-"""The ABI types that are encoded as bytes. A Solidity string need not be valid UTF-8.
+"""Maps an ABI type to the bytes type with which it is encoded and decoded. Strings are
+handled as bytes because a Solidity string need not be valid UTF-8.
 """
 UNITS = {"wei": 0, "gwei": 9, "ether": 18}
 MAX_SHOWN_CHARACTERS = 100
@@ -38,10 +39,10 @@ class ArgumentError(TypeError, ValueError):
 
 
 class HasAddress:
-    """A mixin that makes an object compare equal to its address.
+    """A mixin that makes an object compare equal to its Ethereum address.
 
-    The address may be in any letter case, as bytes, or held by another object. The
-    object hashes like its checksummed address.
+    The other operand may be a hex string in any letter case, 20 bytes, or an object
+    with an `address` attribute. The object's hash is that of its checksummed address.
     """
 
     __slots__ = ()
@@ -163,7 +164,8 @@ class Struct(tuple[Any, ...]):
         return tuple.__getitem__(self, key)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "keys":  # dict(struct) needs it, unless a field has this name.
+        # dict(struct) calls `keys()`. A struct field named "keys" takes precedence.
+        if name == "keys":
             return lambda: self._keys
         raise AttributeError(f"no field {name}; the fields are {', '.join(self._keys)}")
 
@@ -186,7 +188,9 @@ class Struct(tuple[Any, ...]):
 
 
 def keys_of(parameters: Sequence[Value]) -> tuple[str, ...]:
-    """Return the parameters' names, with `_N` for unnamed or repeated parameter N."""
+    """Return the parameters' names. A parameter that has no name, or repeats an earlier
+    name, is called `_N`, where N is its position.
+    """
     keys: list[str] = []
     for position, parameter in enumerate(parameters):
         is_usable = parameter.name and parameter.name not in keys
@@ -201,7 +205,8 @@ def struct_of(keys: tuple[str, ...], values: Sequence[Any]) -> Struct:
 
 @cache
 def _struct_type(keys: tuple[str, ...]) -> type[Struct]:
-    # namedtuple renames keywords and names with a leading underscore.
+    # namedtuple renames fields that are Python keywords or start with an underscore, so
+    # properties with the original names are added below.
     base = namedtuple("base", keys, rename=True)  # type: ignore[misc]
     fields = {
         key: property(itemgetter(position))
@@ -240,7 +245,9 @@ def _codec_types(parameters: Sequence[Value]) -> list[str]:
 
 
 def _item_of(array: Value) -> tuple[Value, str]:
-    """Return an array's item type and its length, which is "" if it is dynamic."""
+    """Return an array type's item type and its length as a string. The length is "" for
+    a dynamic array.
+    """
     kind, _, length = array.kind[:-1].rpartition("[")
     return array._replace(kind=kind), length
 
@@ -258,7 +265,10 @@ def _native(parameter: Value, value: Any) -> Any:
 
 
 def _checked(parameter: Value, value: Any, path: str) -> Any:
-    """Validate and convert a value for eth_abi; `path` names it in errors."""
+    """Validate an argument and convert it to the form that eth_abi expects.
+
+    `path` is the argument's name in error messages.
+    """
     try:
         if parameter.kind.endswith("]"):
             item, length = _item_of(parameter)

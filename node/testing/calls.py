@@ -10,12 +10,16 @@ from chandlery.node.testing.abi import ArgumentError
 from chandlery.node.testing.reverts import chain_error
 
 OPTIONS = ("sender", "value", "gas")
-"""The keywords that set transaction fields, unless a parameter has the same name."""
+"""The keyword arguments that set fields of the transaction. If the contract function
+has a parameter of the same name, the keyword fills that parameter instead.
+"""
 READS = ("view", "pure")
 
 
 class Bound(NamedTuple):
-    """A bound call: its ABI item, its encoded arguments and its transaction options."""
+    """A contract call after its arguments were matched to a function: the function's
+    ABI entry, the encoded arguments and the transaction options.
+    """
 
     item: Mapping[str, Any]
     arguments: bytes
@@ -30,7 +34,10 @@ def is_view(item: Mapping[str, Any]) -> bool:
 def bind(
     title: str, overloads: Abi, arguments: Sequence[Any], named: Mapping[str, Any]
 ) -> Bound:
-    """Bind the arguments to the only overload that fits. Raises ArgumentError."""
+    """Match the arguments to a contract function's overloads, and encode them.
+
+    Raises ArgumentError if no overload fits, or if the choice is ambiguous.
+    """
     fitting, problems = [], []
     for item in overloads:
         try:
@@ -39,7 +46,8 @@ def bind(
             problems.append(f"{title}{_parameter_list(item)}: {error}")
     if not fitting:
         raise ArgumentError("\n".join(problems))
-    # Given deposit() and deposit(uint256 value), `value=` is the ether to send.
+    # Prefer the overload that treats the most keywords as transaction options. Given
+    # deposit() and deposit(uint256 value), `value=` then means the ether to send.
     most = max(len(bound.options) for bound in fitting)
     first, *others = (bound for bound in fitting if len(bound.options) == most)
     if others:

@@ -45,7 +45,9 @@ if TYPE_CHECKING:
 
 
 MAX_EXPLAINED = 20
-"""Maximum number of rejected calls, and of blocks with failures, reported per test."""
+"""Maximum number of failed calls in a test's failure report. The same limit applies to
+the number of blocks whose failed transactions are reported.
+"""
 SETTINGS = {field.name for field in fields(DevSettings)}
 ACCEPTED: dict[object, tuple[type, ...]] = {
     bool: (bool, int),
@@ -53,14 +55,18 @@ ACCEPTED: dict[object, tuple[type, ...]] = {
     int | None: (int, type(None)),
     float: (float, int, type(None)),
 }
-"""The Python types that a setting accepts, by its annotation."""
+"""Maps a DevSettings field's type annotation to the Python types accepted for it."""
 FORK = "fork_"
 OPEN: list["InProcessChain"] = []
-"""The open chains of this process, which the pytest plugin isolates between tests."""
+"""All open dev chains in this process. The pytest plugin restores their state after
+each test.
+"""
 REQUEST_TRACES: ContextVar[list[Explained] | None] = ContextVar(
     "REQUEST_TRACES", default=None
 )
-"""Collects the current request's traces, so that its error can show a source line."""
+"""Collects the execution traces of the JSON-RPC request in progress, so that an error
+can show the failing source line.
+"""
 
 
 class HardforkWarning(UserWarning):
@@ -120,7 +126,8 @@ class InProcessChain(Deploying):
         if a parameter cannot be encoded as JSON.
         """
         request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
-        # orjson rejects input on which the json module would crash the process.
+        # Use orjson, because it raises an error for input that would crash the process
+        # in the standard json module.
         body = orjson.dumps(request, _as_json, orjson.OPT_NON_STR_KEYS)
         heard: list[Explained] = []
         answer = json.loads(self._answer(body, heard))
@@ -213,8 +220,10 @@ class InProcessChain(Deploying):
         return Isolated(self)
 
     def failures(self) -> str:
-        """Describe the transactions that failed since the current `isolated` block or
-        test began, with source lines where known. Return "" if none failed.
+        """Describe the transactions that failed since the start of the current test or
+        `with chain.isolated()` block.
+
+        Source lines are included where known. Return "" if no transaction failed.
         """
         mined = self._background.run(self._failed_in_blocks())
         return "\n".join([*self._refused, *mined])
@@ -241,10 +250,10 @@ class InProcessChain(Deploying):
         """
         self.request("evm_increaseTime", seconds)
 
-    # -- support for `isolated`
+    # -- saving and restoring the state, for `isolated()`
 
     def keep(self) -> SavedState:
-        """Save and return the current state, for `bring_back`."""
+        """Save the chain's current state; pass the result to `bring_back` later."""
         if self._rest is None or self._rest.asked != self._asked or self._is_driven:
             self._rest = self._background.run(self._now())
         self._began_at = self._node.chain.head.number
@@ -259,26 +268,35 @@ class InProcessChain(Deploying):
         self._client = self.last_receipt = None
 
     def is_at(self, rest: SavedState) -> bool:
-        """Return whether the chain is unchanged since `rest` was saved."""
+        """Return whether the chain is still in the saved state `rest`."""
         return self._background.run(self._now())[1:] == rest[1:]
 
     @property
     def steps(self) -> list[Step]:
-        """The steps that led from the first block to the current state."""
+        """The changes (blocks, edits and so on) that led to the current state."""
         return self._checkpoints.steps
 
     def made_by(self, steps: Sequence[Step]) -> list[Made]:
-        """Pair the chain's latest `steps` with their receipts, for `repeat`."""
+        """Pair each of the chain's latest changes, `steps`, with its receipts.
+
+        The result can be passed to `repeat`.
+        """
         return made_by(self._node.chain, steps)
 
     def repeat(self, made: Sequence[Made]) -> bool:
-        """Replay undone steps; return False if their receipts would differ now."""
+        """Replay blocks and state edits that were undone.
+
+        Return False, and change nothing, if a transaction would get a different
+        receipt.
+        """
         self._asked += 1
         return self._background.run(repeat(self._node.chain, made))
 
     @property
     def _is_driven(self) -> bool:
-        """Whether the chain can change without a request from this process."""
+        """Whether the chain can change without a request from this process, because it
+        serves HTTP or mines at an interval.
+        """
         return self._url is not None or self._node.sealer.interval_s > 0
 
     async def _now(self) -> SavedState:
@@ -329,20 +347,25 @@ class InProcessChain(Deploying):
             heard.append(explained)
         if explained.failure:
             self.last_failure = explained
-        else:  # A failure reports its own hints.
+        else:  # Warn only on success: a failure's exception includes the hints.
             self._hints += explained.hints
         if explained.failure and source in EXPLAINED:
             self._refused.append(_shown(source, explained))
 
     def _print(self) -> None:
-        """Emit console output and warnings on the test's thread, for pytest."""
+        """Print the contracts' queued console output, and issue queued warnings.
+
+        This runs on the test's thread, so that pytest captures both.
+        """
         while self._printed:
             print(self._printed.popleft())
         while self._hints:
             warnings.warn(self._hints.popleft(), HardforkWarning, _user_stack_level())
 
     def explanation_of(self, transaction: str) -> Explained | None:
-        """Trace and explain a mined transaction; None if that is not possible."""
+        """Return a mined transaction's console output and failure reason, or None if it
+        cannot be traced.
+        """
         return self._background.run(self._explain(bytes.fromhex(transaction[2:])))
 
     def line_of(self, transaction: str) -> str | None:
@@ -407,7 +430,8 @@ class InProcessChain(Deploying):
         def restore() -> None:
             self._is_in_example = False
             if not self.is_closed:
-                # A failing test's report is written after its last example.
+                # Record the failed transactions before they are undone, because pytest
+                # writes the test's report only after the last Hypothesis example.
                 self._refused += self._background.run(self._failed_in_blocks())
                 self.bring_back(rest)
 
@@ -473,12 +497,15 @@ def dev_settings(named: dict[str, Any]) -> DevSettings:
 
 
 def _check_types(settings: dict[str, Any]) -> None:
-    """Raise TypeError for a mistyped value, such as the truthy `automine="no"`."""
+    """Raise TypeError if a setting has the wrong type.
+
+    For example, `automine="no"` would otherwise count as True.
+    """
     for field in fields(DevSettings):
         kinds = ACCEPTED.get(field.type)
         value = settings.get(field.name, field.default)
         if kinds and not isinstance(value, kinds):
-            # Show only the type; the value may be a mnemonic.
+            # Show only the value's type, because the value may be a secret mnemonic.
             kind = type(value).__name__
             raise TypeError(
                 f"the setting {field.name} of a dev chain takes {kinds[0].__name__}, "
@@ -487,7 +514,7 @@ def _check_types(settings: dict[str, Any]) -> None:
 
 
 class ChainCache:
-    """One chain per set of settings, created by the first test that needs it."""
+    """A cache with one dev chain for each distinct combination of settings."""
 
     def __init__(self, on_open: Callable[[DevNode], None] | None = None) -> None:
         """Create an empty cache. `on_open` is called with each new chain's node."""

@@ -2,9 +2,9 @@
 
     python -m chandlery.node.testing.child_process MODULE ARGUMENTS
 
-A test run may end without cleanup (SIGKILL, a hard timeout), but its child processes
-must not survive it. The parent holds the other end of standard input and never writes.
-When that pipe closes, this process sends itself SIGTERM, and exits after GRACE_S.
+A test run may be killed without cleanup, and its child processes must not outlive it.
+The child's standard input is a pipe from the parent, which closes when the parent
+exits. The child then sends itself SIGTERM, and exits at most GRACE_S seconds later.
 """
 
 import os
@@ -26,7 +26,8 @@ def run(module: str, arguments: list[str]) -> None:
 
 
 def _end_with_parent() -> None:
-    # Avoid sys.stdin: a daemon thread that reads it would hold its lock at exit.
+    # Read the file descriptor directly. Reading sys.stdin in this daemon thread would
+    # hold the stream's lock during interpreter shutdown.
     while os.read(STANDARD_INPUT, 1):
         pass
     os.kill(os.getpid(), signal.SIGTERM)

@@ -69,7 +69,8 @@ if TYPE_CHECKING:
     from web3 import Web3
     from web3.contract import Contract as Web3Contract
 
-# This list includes the names that earlier releases defined in this module.
+# Some of these names are re-exported so that imports written for earlier releases keep
+# working.
 __all__ = [
     "ADDRESS",
     "KIND",
@@ -100,7 +101,8 @@ TOP_CALL = {"tracer": "callTracer", "tracerConfig": {"onlyTopCall": True}}
 NOT_MINED = "the transaction is not in a block yet: call mine() first, or use automine"
 NO_CONSTRUCTOR: Mapping[str, Any] = {"type": "constructor", "inputs": []}
 BLUEPRINT_PREAMBLE = "fe7100"
-"""The ERC-5202 prefix: an invalid opcode that prevents calls, a marker and version 0.
+"""The prefix of an ERC-5202 blueprint contract, in hex: an invalid opcode that prevents
+calls (fe), a marker byte (71) and the version (00).
 """
 LIBRARY_PREFIX = "73" + "00" * 20
 """The runtime code of a Solidity library begins by pushing its own address."""
@@ -120,8 +122,12 @@ class Contract(HasAddress):
     def __init__(
         self, chain: "Deploying", address: str, made: Compiled, first: int = 0
     ) -> None:
-        """Wrap the contract at `address`. Events are read from block `first` on."""
-        # Private names are mangled, because contracts have functions such as `_name`.
+        """Wrap the contract at `address`.
+
+        `first` is the number of the first block that is searched for its events.
+        """
+        # Use double underscores, so that these attributes cannot hide a contract
+        # function such as `_name`.
         self.__chain, self.__name, self.__first = chain, made.name, first
         self.address = address_of(address)
         self.abi = made.abi
@@ -168,7 +174,9 @@ class Contract(HasAddress):
 
     def __getattr__(self, name: str) -> "Function":
         if name == "abi" or name.endswith("__") or name.startswith("_Contract__"):
-            raise AttributeError(name)  # copy and pickle look before __init__ runs.
+            # Avoid infinite recursion: copy and pickle look up attributes on instances
+            # whose __init__ has not run.
+            raise AttributeError(name)
         return self[name]
 
     def __dir__(self) -> Iterator[str]:
@@ -240,7 +248,10 @@ class Function:
     __hash__ = object.__hash__
 
     def _refuse_as_value(self) -> None:
-        """Raise TypeError for `assert vault.paused`, which would always pass."""
+        """Raise TypeError if a getter is used as a value without being called.
+
+        Otherwise `assert vault.paused`, without parentheses, would always pass.
+        """
         if any(is_view(item) and not item.get("inputs") for item in self._overloads):
             raise TypeError(f"{self._title} is a function: call it, as {self._title}()")
 
@@ -253,8 +264,8 @@ class Function:
     def _call(self, bound: Bound) -> Any:
         """Run the function with eth_call and decode its result.
 
-        A view runs in the latest block, with any time change made since. Any other
-        function runs in the pending block, as its transaction would.
+        A view or pure function runs on the latest block, but sees any later change to
+        the clock. Any other function runs on the pending block, as a transaction would.
         """
         chain, request = self._chain, self._request(bound)
         block = "latest" if is_view(bound.item) else "pending"
@@ -274,7 +285,10 @@ class Function:
 
     @contextmanager
     def _own_errors(self) -> Iterator[None]:
-        """Decode a revert with this contract's ABI, whose field names may differ."""
+        """Catch Reverted and decode its custom error with this contract's own ABI.
+
+        Another contract may declare the same error with different field names.
+        """
         try:
             yield
         except Reverted as error:
@@ -361,7 +375,9 @@ class Deploying(ABC):
         self.last_receipt: Receipt | None = None
         """The Receipt of the latest deployment or contract transaction, if any."""
         self.last_failure: Explained | None = None
-        """The explanation of the latest failed call, if that call was traced."""
+        """The failure reason and source line of the latest failed call, if it was
+        traced.
+        """
         self._libraries: dict[str, list[tuple[Address, str]]] = {}
         """Maps a library's creation code to each deployment's address and runtime code.
         """
@@ -382,11 +398,15 @@ class Deploying(ABC):
 
     @abstractmethod
     def view_overrides(self) -> dict[str, str]:
-        """Return the block overrides that let a view see a time change."""
+        """Return the eth_call block overrides that let a view function see a clock
+        change made since the latest block.
+        """
 
     @abstractmethod
     def explanation_of(self, transaction: str) -> Explained | None:
-        """Trace and explain a mined transaction; None if that is not possible."""
+        """Return a mined transaction's console output and failure reason, or None if it
+        cannot be traced.
+        """
 
     @abstractmethod
     def failed_since(self, height: int) -> str | None:
@@ -394,7 +414,9 @@ class Deploying(ABC):
 
     @cached_property
     def project(self) -> Project:
-        """The project that `deploy` searches; by default the working directory's."""
+        """The project in which `deploy` looks for contracts. By default, it is the
+        project that contains the working directory.
+        """
         return Project(project_root(Path.cwd()), self.sources)
 
     # -- deployment
@@ -436,7 +458,8 @@ class Deploying(ABC):
         errors are as in `deploy`.
         """
         code = BLUEPRINT_PREAMBLE + self._linked(self.project.find(str(name)))
-        # PUSH3 size, DUP1, PUSH1 11, RETURNDATASIZE, CODECOPY, RETURNDATASIZE, RETURN
+        # EVM creation code that deploys the bytes that follow it: PUSH3 size, DUP1,
+        # PUSH1 11, RETURNDATASIZE, CODECOPY, RETURNDATASIZE, RETURN.
         loader = f"62{len(code) // 2:06x}80600b3d393df3"
         request = request_of({"sender": sender}, self.default_sender)
         return address_of(
@@ -467,9 +490,9 @@ class Deploying(ABC):
         return code
 
     def _library(self, made: Compiled) -> Address:
-        """Return a library's address, deploying it unless it is still on the chain.
+        """Return a Solidity library's address, deploying the library if necessary.
 
-        Reverting to a snapshot may have removed an earlier deployment.
+        An earlier deployment is reused unless a revert to a snapshot has removed it.
         """
         code = self._linked(made)
         for address, runtime in self._libraries.get(code, ()):
@@ -506,9 +529,10 @@ class Deploying(ABC):
     def require_code(self, contract: Contract, block: str) -> None:
         """Raise DevChainError if there is no code at a contract's address.
 
-        The EVM would let every call to such an address succeed.
+        Without this check the mistake would go unnoticed, because in the EVM a call to
+        an address without code always succeeds.
         """
-        # The pending block is slower to read.
+        # Check the latest block first, because the pending block is slower to read.
         for at in dict.fromkeys(("latest", block)):
             if self.request("eth_getCode", contract.address, at) != "0x":
                 return
@@ -562,7 +586,9 @@ class Deploying(ABC):
             if (failure := _web3_failure(error)) is None:
                 raise
             found = self.reverted(failure, self.last_failure)
-        if found is None:  # With an explicit gas limit, a failing transaction is mined.
+        # No exception was raised. A failing transaction with an explicit gas limit is
+        # mined without an error, so look for one in the new blocks.
+        if found is None:
             if (failed := self.failed_since(height)) is None:
                 raise AssertionError("nothing reverted")
             found = self.failure_of(failed)

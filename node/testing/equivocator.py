@@ -1,9 +1,10 @@
 """An equivocating validator: `python -m chandlery.node.testing.equivocator NODE_DIR`.
 
-It runs the real node with its own key. With each of its PROPOSAL, PREPARE and COMMIT
-messages, half of its peers also receive a validly signed message for another block,
-which bypasses the safety log. Honest validators keep producing blocks and store the
-evidence. Use it only in tests, because one such message proves misbehaviour.
+It runs a real node with that node's key. Whenever the node sends a PROPOSAL, PREPARE or
+COMMIT, half of its peers also receive a validly signed message for a different block.
+The extra message bypasses the safety log, which normally prevents double signing.
+Honest validators keep producing blocks and store the evidence. Use this only in tests,
+because a single conflicting message proves that the key's owner misbehaved.
 """
 
 import asyncio
@@ -36,7 +37,7 @@ from chandlery.node.transport.mesh import Mesh
 
 
 class Equivocator:
-    """Intercepts messages between a driver and its mesh."""
+    """Intercepts a node's broadcasts to its peers, and adds conflicting messages."""
 
     def __init__(self, mesh: Mesh, key: PrivateKey, domain: SigningDomain) -> None:
         self._mesh = mesh
@@ -62,7 +63,10 @@ class Equivocator:
 
 
 def contradiction(message: WireMessage) -> Draft | None:
-    """Return a draft that conflicts with a proposal or vote, and otherwise None."""
+    """Return an unsigned message like `message`, but for a different block.
+
+    Return None unless `message` is a PROPOSAL, PREPARE or COMMIT.
+    """
     if isinstance(message, ProposalMessage):
         header = message.block.header
         block = BlockReference(replace(header, timestamp=header.timestamp + 1), ())

@@ -21,7 +21,9 @@ class Event(Mapping[Any, Any]):
 
     def __init__(self, name: str, fields: Mapping[str, Any]) -> None:
         self.__title = name
-        vars(self).update(fields)  # A field named `values` hides the method.
+        # Event fields become attributes, so a field named `values` hides
+        # Mapping.values.
+        vars(self).update(fields)
 
     def __getitem__(self, key: Any) -> Any:
         fields = vars(self)
@@ -52,9 +54,10 @@ class Event(Mapping[Any, Any]):
 
 
 class Hashed(bytes):
-    """An indexed string, bytes, array or struct, of which the log holds only a hash.
+    """An indexed event argument of which the log stores only the hash.
 
-    It equals that hash, and also the original string or bytes value.
+    That applies to strings, bytes, arrays and structs. The object compares equal to the
+    hash, and also to the original string or bytes value.
     """
 
     def __eq__(self, other: object) -> bool:
@@ -124,10 +127,10 @@ class Events:
     def __init__(
         self, entries: Abi, logs: Callable[[Sequence[str] | None], Sequence[Log]]
     ) -> None:
-        """Decode the events in the ABI `entries`.
+        """Look up events that are declared in the ABI `entries`.
 
-        `logs` is called with the wanted first topics, or with None for all logs. It may
-        return more logs than were asked for.
+        `logs` is a function that fetches logs. It receives the signature hashes of the
+        wanted events, or None to fetch all logs. It may return additional logs.
         """
         self.__declared = [
             _Declared(item) for item in entries if item.get("type") == "event"
@@ -160,7 +163,10 @@ class Events:
         return [event.entry.name for event in self.__declared]
 
     def __decode(self, log: Log, wanted: Sequence[_Declared]) -> Event | None:
-        """Decode a log, as anonymous only if its first topic matches no event."""
+        """Decode a log if it is one of the `wanted` events, and otherwise return None.
+
+        Anonymous events are tried only if the log's first topic matches no other event.
+        """
         first = next(iter(log["topics"]), "")
         candidates = [event for event in self.__declared if event.topic == first]
         candidates = candidates or [e for e in self.__declared if e.topic is None]

@@ -30,7 +30,9 @@ class RequestTarget(Protocol):
 
 
 class SavedState(NamedTuple):
-    """A saved chain state, with the number of requests that the chain had received."""
+    """A saved chain state. `asked` is the number of requests that the chain had
+    received when the state was saved.
+    """
 
     asked: int
     kept: Checkpoint
@@ -67,16 +69,19 @@ class _Account:
 
 
 class Changes:
-    """The changes of a shared fixture that was first set up in the middle of a test.
+    """The changes that a shared pytest fixture made to a chain in the middle of a test.
 
-    pytest keeps the fixture for later tests, but its blocks lie on top of the test's
-    blocks, which are undone. The fixture's blocks are therefore replayed on the
-    restored state. If their receipts would differ, for example because the fixture used
-    a contract that the test deployed, only their net changes to accounts are applied.
+    pytest reuses the fixture in later tests, so its changes must persist. But undoing
+    the test also removes the fixture's blocks, which came after the test's blocks. The
+    fixture's blocks are therefore replayed on the restored state.
+
+    The replay fails if a receipt differs, for example because the fixture used a
+    contract that the test deployed. In that case only the fixture's net changes to
+    accounts are applied.
     """
 
     def __init__(self, chain: RequestTarget, steps: Sequence[Step]) -> None:
-        """Record `steps`, which must be the chain's latest steps."""
+        """Record `steps`, which must be the latest blocks and edits on the chain."""
         self._made = chain.made_by(steps)
         self._accounts: dict[str, _Account] = defaultdict(_Account)
         for kind, content in steps:
@@ -165,7 +170,11 @@ class Isolated:
 
     @contextlib.contextmanager
     def lasting(self) -> Iterator[None]:
-        """Keep the changes of this inner block when the outer block is undone."""
+        """Return a context manager for changes that should persist.
+
+        Changes made inside it are kept when the enclosing `with chain.isolated()` block
+        is undone.
+        """
         chain, before = self._chain, self._chain.steps
         is_first = self._rest is not None and chain.is_at(self._rest)
         yield

@@ -1,10 +1,11 @@
 """Imports web3.py and py-evm without slow dependencies that most tests do not need.
 
-web3.py imports eth_account and so eth_keyfile, which imports py_ecc's pairings for
-beacon chain keystores (EIP-2335). py_ecc computes its tables on import, which takes a
-third of the time to a first passing test. `import_web3` defers that import until such a
-keystore is created, and `no_pairings` until a contract on py-evm needs a pairing. Other
-importers of py_ecc get the real module.
+Both indirectly import the elliptic-curve pairing modules of py_ecc. These modules
+compute large tables on import, which takes a third of the time until the first test
+passes. web3.py needs them only for beacon chain keystores (EIP-2335), so `import_web3`
+defers the import until such a keystore is created. `no_pairings` defers it until a
+contract on py-evm computes a pairing. Any other code that imports py_ecc gets the real
+module.
 """
 
 import contextlib
@@ -21,7 +22,7 @@ BLS_ORDER = 0x73EDA753299D7D483339D80809A1D80553BDA402FFFE5BFEFFFFFFFF00000001
 
 @contextlib.contextmanager
 def no_collection() -> Iterator[None]:
-    """Disable garbage collection for imports, which trigger it often for no gain."""
+    """Pause garbage collection. Large imports trigger it often but free little."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -66,7 +67,10 @@ POSTPONED: dict[str, dict[str, Any]] = {
 
 
 class _Placeholder(ModuleType):
-    """A stand-in module that defers the real import while others import from it."""
+    """A placeholder in sys.modules for a module that is slow to import.
+
+    The names listed in POSTPONED are served without importing the real module.
+    """
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
@@ -78,14 +82,17 @@ class _Placeholder(ModuleType):
 
 
 def import_web3() -> None:
-    """Import web3.py, without py_ecc's pairings unless they are loaded already."""
+    """Import web3.py, deferring the slow import of py_ecc's pairing modules."""
     import_eth_account()
     with no_collection():
         import web3  # noqa: F401
 
 
 def import_eth_account() -> None:
-    """Import eth_account without py_ecc's pairings, and enable fast signing."""
+    """Import eth_account, deferring the slow import of py_ecc's pairing modules.
+
+    Also install chandlery's faster signing backend for eth_keys.
+    """
     if "eth_keyfile" not in sys.modules:
         with _postponed(KEYSTORES), no_collection():
             import eth_account  # noqa: F401
@@ -96,7 +103,9 @@ def import_eth_account() -> None:
 
 @contextlib.contextmanager
 def no_pairings() -> Iterator[None]:
-    """Defer py_ecc's pairing tables for any py-evm import within the block."""
+    """Return a context manager in which py-evm can be imported without the slow import
+    of py_ecc's pairing modules.
+    """
     with _postponed(PAIRINGS), no_collection():
         yield
 

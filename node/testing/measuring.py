@@ -34,7 +34,9 @@ FUNCTION = re.compile(
 
 
 class Branch(NamedTuple):
-    """One outcome of an `if`, a loop or a check; `is_jump` marks the jump taken."""
+    """One of the two outcomes of an `if`, a loop condition or a check, for branch
+    coverage. `is_jump` is True for the outcome in which the EVM takes the jump.
+    """
 
     path: str
     line: int
@@ -43,7 +45,9 @@ class Branch(NamedTuple):
 
 
 class CoveredFunction(NamedTuple):
-    """A function's first line, its name and the hit count of its most executed line."""
+    """A contract function in the coverage report. `calls` is the hit count of the
+    function's most executed line.
+    """
 
     line: int
     name: str
@@ -106,7 +110,7 @@ Line = tuple[str, int]
 
 
 class Recorder:
-    """Collects gas and coverage data from the chains that it follows."""
+    """Collects gas and coverage data from the dev chains passed to `follow`."""
 
     def __init__(self, sources: Sources, with_lines: bool) -> None:
         self._sources = sources
@@ -114,15 +118,18 @@ class Recorder:
         self._interfaces: dict[int, Interface] = {}
         self._statements: dict[int, dict[int, Line]] = {}
         self.gas: dict[Row, Counter[int]] = {}
-        """For each row, a histogram of the gas used."""
+        """For each function in the gas report, maps an amount of gas to the number of
+        calls that used that amount.
+        """
         self.lines: Counter[Line] = Counter()
         """The number of calls that executed each line."""
         self.branches: Counter[Branch] = Counter()
         """The number of calls that took each branch."""
         self.known: set[Line] = set()
-        """The executable lines that other processes reported."""
+        """The executable source lines that pytest-xdist workers reported."""
         self.missed = 0
-        """The number of transactions and calls whose steps could not be traced."""
+        """The number of transactions and calls for which no opcode trace was available.
+        """
 
     def follow(self, node: DevNode) -> None:
         """Record every transaction and call on this chain from now on."""
@@ -227,7 +234,8 @@ class _Maps:
     def name_of(self, call: Mapping[str, Any]) -> str:
         """Return the called contract's name, or "" if it has no known source.
 
-        If no sources are known at all, the name is derived from the code's hash.
+        If no contract at all has a known source, contracts are named after the hash of
+        their code.
         """
         known = self.of(call)
         if known is None and call["type"].startswith("CREATE"):
@@ -261,7 +269,9 @@ class _Maps:
 
 
 class _Open:
-    """A call in progress: its executed program counters and its number of subcalls."""
+    """A call frame while a trace is being processed. It holds the program counters
+    executed so far and the number of subcalls started so far.
+    """
 
     def __init__(self, call: Mapping[str, Any]) -> None:
         self.call = call
@@ -281,14 +291,17 @@ def executed(
 ) -> Iterator[tuple[Mapping[str, Any], set[int]]]:
     """Yield each call in a trace that ran code, with its executed program counters.
 
-    The struct logger reports only call depths, so each call instruction is matched with
-    the next subcall in `tree`, even if that subcall ran no code. py-evm's tree omits
-    calls that could not start. If an instruction enters no frame although the next
-    subcall `has_steps`, that subcall belongs to a later instruction.
+    `tree` is the call tree, and `steps` is the opcode trace, which reports only call
+    depths. So each call instruction is matched with the next subcall in `tree`, even if
+    that subcall ran no code.
+
+    There is one exception, because py-evm omits calls that could not start from `tree`.
+    If a call instruction enters no new frame, but the next subcall did run code, that
+    subcall is left for a later instruction.
     """
     calls = [_Open(tree)]
     caller: _Open | None = None
-    """The frame whose last instruction started a subcall, if any."""
+    """The call frame whose latest instruction was a call or create opcode, if any."""
     for step in steps:
         depth = step["depth"]
         while len(calls) > depth:
@@ -382,13 +395,16 @@ def coverage_lines(hits: Hits) -> Iterator[str]:
 
 
 def _share(total: int, missing: int) -> str:
-    """Format a coverage ratio, rounded down so that 100% means no missed line."""
+    """Format a coverage ratio, rounded down so that 100% means every line ran."""
     percent = 100 * (total - missing) // total if total else 100
     return f"{total - missing:>5} of {total:<5} {percent:>3}%"
 
 
 def _spans(missing: Sequence[int], known: Sequence[int]) -> str:
-    """Format missed lines as ranges, such as "3-7, 12", across lines without code."""
+    """Format the numbers of unexecuted lines as ranges, such as "3-7, 12".
+
+    Lines without code do not interrupt a range.
+    """
     spans: list[list[int]] = []
     after = {line: known[at + 1 : at + 2] for at, line in enumerate(known)}
     for line in missing:
@@ -481,7 +497,7 @@ class Measuring:
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node: _Worker) -> None:
-        """Merge a worker's data. A worker that crashed has none."""
+        """Merge the data of a finished pytest-xdist worker, unless it crashed."""
         data = getattr(node, "workeroutput", {}).get(OUTPUT)
         if data:
             self._recorder.merge(data)

@@ -40,7 +40,9 @@ if TYPE_CHECKING:
 
 
 DEADLINE_S = 60.0
-REQUEST_TIMEOUT_S = 10.0  # A healthy validator can stall for seconds on a busy machine.
+# The timeout is long because a healthy validator can stall for seconds on a busy
+# machine.
+REQUEST_TIMEOUT_S = 10.0
 STOP_TIMEOUT_S = 10.0
 LOG_TAIL_LINES = 5
 
@@ -70,7 +72,10 @@ class Validator:
     # -- the process
 
     def start(self, is_liar: bool = False) -> None:
-        """Start the process unless it is running; `is_liar` makes it equivocate."""
+        """Start the validator's process unless it is already running.
+
+        If `is_liar` is true, the validator signs conflicting consensus messages.
+        """
         if self.is_running:
             return
         self._forget()
@@ -79,7 +84,8 @@ class Validator:
             if is_liar
             else ["chandlery", "start"]
         )
-        # The wrapper makes the node exit with the test process, however that ends.
+        # The child_process wrapper makes the node exit when the test process exits,
+        # even if the test process is killed.
         command = [*PYTHON_MODULE, "chandlery.node.testing.child_process", *how]
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
@@ -162,7 +168,9 @@ class Validator:
             return None
 
     def evidence(self) -> list[dict[str, Any]]:
-        """Return the node's evidence of equivocation, from `qbft_getEvidence`."""
+        """Return the proofs that this node has collected of validators signing
+        conflicting messages (`qbft_getEvidence`).
+        """
         found: list[dict[str, Any]] = self.request("qbft_getEvidence")
         return found
 
@@ -233,11 +241,11 @@ class Validator:
 
 
 class Link(TcpRelay):
-    """A TCP relay from the dialling node to another node at `host:target_port`.
+    """A TCP relay that carries one node's outgoing connection to another node.
 
-    Each node dials every other through its own relay, so each pair of nodes has two. A
-    cut link is silent: its connections stay open but carry nothing. Restoring the link
-    closes them, so that the nodes reconnect.
+    Each pair of nodes has two relays, one for each node's outgoing connection. While a
+    link is cut, its connections stay open but carry no data. Restoring the link closes
+    those connections, so that the nodes reconnect.
     """
 
     open = TcpRelay.start
@@ -315,7 +323,9 @@ class QbftNetwork:
         self._consensus = settings.get("consensus", CONSENSUS)
         self.seed = random.randrange(2**32) if seed is None else seed
         self.random = random.Random(self.seed)
-        """A seeded generator for the test's own choices. A failure shows the seed."""
+        """A seeded random generator for the test's own use. If the test fails, its
+        report shows the seed.
+        """
         self.nodes: list[Validator] = []
         self._links: list[Link] = []
         self._background: Background | None = None
@@ -461,14 +471,15 @@ class QbftNetwork:
     def equivocate(self, node: int) -> None:
         """Restart a node as a Byzantine validator that signs conflicting messages.
 
-        Half of its peers receive them. `kill` and `restart` make it honest again.
+        Half of its peers receive the conflicting messages. To make the node honest
+        again, call `kill` and then `restart`.
         """
         self.nodes[node].end()
         self.nodes[node].start(is_liar=True)
         self.nodes[node].wait_until_answering(DEADLINE_S)
 
     def evidence(self, node: int) -> list[dict[str, Any]]:
-        """Return the evidence of equivocation that a node has stored.
+        """Return a node's stored proofs that validators signed conflicting messages.
 
         Each item is a dict with the keys validator, height, round, kind and raw.
         """
@@ -538,7 +549,8 @@ class QbftNetwork:
     def assert_agreement(self) -> int:
         """Assert that all responding nodes have the same blocks.
 
-        The check runs up to the lowest of their heights, which is returned.
+        Blocks are compared up to the lowest height among these nodes. Return that
+        height.
         """
         nodes = [node for node in self.nodes if node.height() is not None]
         common = min(node.height() or 0 for node in nodes)

@@ -44,7 +44,9 @@ if TYPE_CHECKING:
 
 
 ITEM = 4
-"""The depth of a test item in pytest's collection tree."""
+"""The nesting depth of a test function. The session has depth 0, a package 1, a module
+2 and a class 3.
+"""
 
 
 class _Level:
@@ -57,20 +59,24 @@ class _Level:
         """True while a fixture with a wider scope is being set up."""
 
     def begin(self) -> None:
-        """Start isolating every open chain that this level does not track yet."""
+        """Save the state of every open dev chain that this pytest scope has not saved
+        yet.
+        """
         chains = sys.modules.get("chandlery.node.testing.chain")
         for chain in chains.OPEN if chains else ():
             if chain not in self.isolated:
                 self.isolated[chain] = chain.isolated().__enter__()
 
     def end(self) -> None:
-        """Restore the chains to their states at the start of this level."""
+        """Restore each dev chain to its state at the start of this pytest scope."""
         for isolated in reversed(self.isolated.values()):
             isolated.__exit__(None, None, None)
 
     @contextmanager
     def passed_over(self) -> Iterator[None]:
-        """Keep the changes made within the block when this level ends."""
+        """Return a context manager whose changes to dev chains are kept when this
+        pytest scope ends.
+        """
         with ExitStack() as lasting:
             for isolated in self.isolated.values():
                 lasting.enter_context(isolated.lasting())
@@ -84,9 +90,9 @@ class _Level:
 class Isolating:
     """A pytest plugin that undoes each test's changes to dev chains.
 
-    A fixture's changes last as long as its scope, for example until the end of its
-    module, whenever it is first set up. A test's changes are undone after the test.
-    This applies to every open chain in the process, however the test obtained it.
+    A test's changes are undone after the test. A fixture's changes are undone when the
+    fixture's scope ends, for example at the end of the module, no matter when the
+    fixture was set up. This applies to every open dev chain in the process.
     """
 
     def __init__(self) -> None:
@@ -112,7 +118,8 @@ class Isolating:
                 if not level.is_passed_over:
                     stack.enter_context(level.passed_over())
             answer = yield
-        # Also track the chains that the fixture opened, in its own and inner scopes.
+        # The fixture may have opened new dev chains. Save their state for the fixture's
+        # scope and for all narrower scopes.
         for level in self._levels.values():
             if level.depth >= depth and not level.is_passed_over:
                 level.begin()
@@ -120,7 +127,7 @@ class Isolating:
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_call(self, item: pytest.Item) -> None:
-        """Start isolation for a test that has no function-scoped fixtures."""
+        """Save the dev chains' state before a test, unless a fixture already did so."""
         self._begin(item)
 
     def _begin(self, node: pytest.Item | pytest.Collector) -> None:
@@ -132,7 +139,7 @@ class Isolating:
 
 
 def _depth_of(node: pytest.Item | pytest.Collector) -> int:
-    """Return a node's depth. The session has 0 and needs no isolation."""
+    """Return a pytest node's nesting depth, from 0 (the session) to 4 (a test)."""
     kinds = (pytest.Session, pytest.Package, pytest.Module, pytest.Class)
     return next((at for at, kind in enumerate(kinds) if isinstance(node, kind)), ITEM)
 
@@ -206,11 +213,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _keep_compiled(plugins: pytest.PytestPluginManager) -> None:
-    """Stop pytest from rewriting the assertions in chandlery's own modules.
+    """Stop pytest from rewriting the assert statements in chandlery's own modules.
 
-    pytest does that for every package that ships a plugin. Recompiling the node would
-    take a sixth of the time to the first test, and pytest's loader would hide the
-    former names of moved objects.
+    pytest rewrites every package that ships a plugin. For chandlery, that would take a
+    sixth of the time until the first test runs. pytest's import hook would also bypass
+    the aliases that keep old import paths working.
     """
     hook = getattr(plugins, "rewrite_hook", None)
     getattr(hook, "_must_rewrite", set()).discard("chandlery")
@@ -218,17 +225,17 @@ def _keep_compiled(plugins: pytest.PytestPluginManager) -> None:
 
 
 def _prefer_earlier_fixtures(plugins: pytest.PytestPluginManager) -> None:
-    """Let another plugin's fixture override ours of the same name.
+    """Let another plugin's fixture override a chandlery fixture of the same name.
 
-    pytest prefers the plugin that it loaded last, so the conflicting fixtures of
-    earlier plugins are registered again.
+    pytest uses the fixture that was registered last. So the conflicting fixtures of
+    plugins loaded before chandlery are registered a second time.
     """
     ours = {name for name, value in globals().items() if _fixture_name(value)}
     theirs = ModuleType(OVERRIDES)
     for plugin_name, plugin in plugins.list_name_plugin():
         if plugin is sys.modules[__name__]:
             break
-        # A conftest wins in its own directory anyway.
+        # Skip conftest files: their fixtures already override those of plugins.
         if plugin_name.endswith(CONFTEST):
             continue
         owners = [plugin] if isinstance(plugin, ModuleType) else type(plugin).__mro__
@@ -244,7 +251,7 @@ def _fixture_name(value: object) -> str:
     """Return the name of a fixture function, or "" for any other value."""
     if type(value) is not type(devchain):
         return ""
-    # pytest before 8.4 uses this attribute.
+    # Before version 8.4, pytest stores a fixture's settings in this attribute.
     legacy = getattr(value, "_pytestfixturefunction", None)
     if legacy is not None:
         return str(legacy.name or getattr(value, "__name__", ""))
@@ -255,7 +262,8 @@ def pytest_addoption(
     parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager
 ) -> None:
     """Add the command-line options and ini keys."""
-    _keep_compiled(pluginmanager)  # This must run before a conftest imports anything.
+    # This must run before any conftest.py imports a chandlery module.
+    _keep_compiled(pluginmanager)
     group = parser.getgroup("chandlery")
     group.addoption(
         "--chandlery-gas",
@@ -292,7 +300,8 @@ def pytest_addoption(
         )
         parser.addini("devchain_sources", text, type="paths")
     if any(name.endswith(CONFTEST) for name, _ in pluginmanager.list_name_plugin()):
-        # A conftest loads this plugin, too late for pytest_load_initial_conftests.
+        # This plugin was loaded by a conftest.py, so its pytest_load_initial_conftests
+        # hook will not run. Define --fork-url here instead.
         _claim_fork_url(parser, config.invocation_params.args)
 
 
@@ -308,8 +317,9 @@ def _has_ini_key(config: pytest.Config, name: str) -> bool:
 def pytest_load_initial_conftests(
     parser: pytest.Parser, args: list[str]
 ) -> Generator[None]:
-    """Add `--fork-url` only after all plugins and conftests have added their
-    options."""
+    """Add the `--fork-url` option last, so that it cannot clash with an option of the
+    same name from another plugin or a conftest.py.
+    """
     __tracebackhide__ = True
     yield
     _claim_fork_url(parser, args)
@@ -335,15 +345,16 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     if settings is not None and _uses(item, "_devchains"):
         from hypothesis import HealthCheck
 
-        # Importing py_ecc raises the recursion limit, which Hypothesis warns about if
-        # it happens inside an example.
+        # Import py_ecc now, because importing it raises Python's recursion limit.
+        # Hypothesis warns if that limit changes while an example is running.
         importlib.import_module("py_ecc")
         changes: dict[str, Any] = {}
         if _has_only_chain_fixtures(item):
             check = HealthCheck.function_scoped_fixture
             changes["suppress_health_check"] = {*settings.suppress_health_check, check}
         if settings.deadline == settings.get_profile("default").deadline:
-            changes["deadline"] = None  # The first example may compile contracts.
+            # The first example may be slow, because it may compile contracts.
+            changes["deadline"] = None
         setattr(test, HYPOTHESIS_SETTINGS, type(settings)(settings, **changes))
     yield
 
@@ -358,7 +369,10 @@ def _definitions(holder: object) -> Mapping[str, Sequence["pytest.FixtureDef[Any
 
 
 def _uses(test: object, name: str) -> bool:
-    """Return whether a test uses our fixture `name`, not another of the same name."""
+    """Return whether a test uses this plugin's fixture called `name`.
+
+    A fixture of the same name from elsewhere counts only if it requests this one.
+    """
     for definition in reversed(_definitions(test).get(name, ())):
         if definition.func.__module__ == __name__:
             return True
@@ -410,9 +424,9 @@ def pytest_runtest_makereport(
 
 @contextlib.contextmanager
 def hidden_frames() -> Iterator[None]:
-    """Hide the frames of web3.py and of this plugin from tracebacks.
+    """Hide the stack frames of web3.py and of this plugin from tracebacks.
 
-    They say nothing about the test. `--full-trace` still shows them.
+    These frames do not help to debug a test. `--full-trace` still shows them.
     """
     hidden = [
         vars(module)
@@ -442,18 +456,20 @@ def _devchains(pytestconfig: pytest.Config) -> Iterator["ChainCache"]:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Apply a `devchain` mark to the shared fixtures that use `devchain_session`.
+    """Pass the settings of a test's `devchain` mark to the `devchain_session` fixture.
 
-    The settings become a parameter, so pytest sets those fixtures up once per chain.
+    The settings become a fixture parameter. pytest then sets up the fixtures that
+    depend on `devchain_session` once for each distinct combination of settings.
     """
     mark = metafunc.definition.get_closest_marker("devchain")
     if mark is None or not _uses(metafunc.definition, "devchain_session"):
         return
-    # Reuse one object per set of settings, because pytest's fixture cache goes by
-    # identity.
+    # Use the same dict object for equal settings, because pytest compares fixture
+    # parameters by identity when it decides whether to reuse a fixture.
     known = metafunc.config.stash.setdefault(CHOSEN, {})
     chosen = known.setdefault(repr(sorted(mark.kwargs.items())), dict(mark.kwargs))
-    hidden = getattr(pytest, "HIDDEN_PARAM", "devchain")  # It is new in pytest 8.4.
+    # HIDDEN_PARAM exists only in pytest 8.4 and later.
+    hidden = getattr(pytest, "HIDDEN_PARAM", "devchain")
     metafunc.parametrize(
         "devchain_session", [chosen], indirect=True, scope="session", ids=[hidden]
     )
@@ -477,9 +493,10 @@ SOURCES: pytest.StashKey[Any] = pytest.StashKey()
 
 
 def _settings(config: pytest.Config, marked: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge the ini options with a mark's settings, which take precedence.
+    """Merge the ini options with the settings of a test's `devchain` mark.
 
-    A `fork_url` in the mark replaces all fork options of the ini file.
+    The mark takes precedence. If it sets `fork_url`, all fork options of the ini file
+    are ignored.
     """
     found = {**_defaults(config), **marked}
     if "fork_url" not in marked:
@@ -509,8 +526,8 @@ def _defaults(config: pytest.Config) -> dict[str, Any]:
         found = [sorted(glob(str(path), recursive=True)) or [path] for path in paths]
         named = [Path(path) for each in found for path in each]
         config.stash[SOURCES] = Sources.read(named)
-    # Contracts deployed by name are added to this shared object, so all reports see
-    # them.
+    # All chains share one Sources object. A contract that any test deploys by name is
+    # therefore known to the gas and coverage reports.
     settings["sources"] = config.stash[SOURCES]
     return settings
 
@@ -618,7 +635,11 @@ def _qbft_arguments(request: pytest.FixtureRequest) -> dict[str, Any]:
 
 
 def __getattr__(name: str) -> object:
-    """Provide the former name `OPEN`, since pytest's loader bypasses `former.txt`."""
+    """Keep `plugin.OPEN` importable, although `OPEN` is now defined in chain.py.
+
+    The usual aliases for moved names (`former.txt`) do not work here, because pytest
+    loads this module with its own import hook.
+    """
     if name != "OPEN":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from chandlery.node.testing.chain import OPEN

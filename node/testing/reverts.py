@@ -22,7 +22,8 @@ SYNONYMS = {
     "gas required exceeds allowance": "out of gas",
     "Out of stack": "stack limit reached",
 }
-"""Other wordings of these failures, used by gas estimates and traces."""
+"""Maps error messages from gas estimates and traces to the equivalent entry of HALTS.
+"""
 KIND = re.compile(r"^\S+:\d+ \((?P<kind>[^)]*)\) ")
 """Matches Vyper's name for the kind of failure in a formatted source line."""
 REMARK = re.compile(r"(?:#|//)\s*dev:\s*(?P<text>.*)$")
@@ -41,7 +42,9 @@ Reason: TypeAlias = str | int | re.Pattern[str]
 
 
 def halt_of(message: str) -> str:
-    """Return the entry of HALTS that an error message reports, or "" if none."""
+    """Return the kind of EVM failure that an error message reports, such as "out of
+    gas". Return "" if it matches no entry of HALTS.
+    """
     known = {halt: halt for halt in HALTS} | SYNONYMS
     return next((halt for at, halt in known.items() if message.startswith(at)), "")
 
@@ -67,7 +70,10 @@ class DevChainError(Exception):
 
 
 def chain_error(message: str) -> DevChainError:
-    """Return an error that the client detected, with the code of a server error."""
+    """Return a DevChainError for a problem that was detected on the client side.
+
+    It has the generic JSON-RPC server error code, -32000.
+    """
     return DevChainError({"code": -32000, "message": message})
 
 
@@ -94,7 +100,8 @@ class Reverted(DevChainError):
         self.output = bytes.fromhex(str(self.data or "0x")[2:])
         self.line, self.hints = line, tuple(hints)
         halt = halt_of(self.args[0])
-        # Only REVERT and INVALID are raised by the source line itself.
+        # Look for a reason in the source line only if the contract failed deliberately,
+        # with REVERT or INVALID, and not for example by running out of gas.
         source = line or "" if halt in ("", "invalid opcode") else ""
         kind, remark = KIND.match(source), REMARK.search(source)
         self._remark = remark["text"].strip() if remark else ""
@@ -107,7 +114,10 @@ class Reverted(DevChainError):
         self._halt = halt
 
     def decode_with(self, errors: Interface) -> None:
-        """Set `name`, `arguments` and `reason` if `errors` declares this error."""
+        """Decode the revert data as a custom error, if the ABI `errors` declares it.
+
+        On success, this sets `name`, `arguments` and `reason`.
+        """
         entry = errors.error_entry(self.output)
         if entry is None:
             return
@@ -150,7 +160,8 @@ class Reverted(DevChainError):
     def _has(self, arguments: Sequence[Any]) -> bool:
         if len(arguments) != len(self._parameters):
             return False
-        # Normalize, e.g. hex strings to bytes.
+        # Encode and decode the expected arguments, so that they have the same form as
+        # the actual ones. For example, hex strings become bytes.
         with contextlib.suppress(abi.ArgumentError):
             arguments = abi.decode(
                 self._parameters, abi.encode(self._parameters, arguments)
@@ -159,6 +170,8 @@ class Reverted(DevChainError):
 
 
 class CaughtRevert:
-    """The result of `chain.reverts`. After the block, `value` is the exception."""
+    """The object that `with chain.reverts() as caught` yields. After the block,
+    `caught.value` is the Reverted exception.
+    """
 
     value: Reverted

@@ -1,9 +1,9 @@
-"""A network in virtual time for tests, with explicit or seeded faults.
+"""A simulated validator network for tests, with scheduled or random faults.
 
-It runs the real driver, consensus, gossip, sync and safety log on a simulated network,
-disk and clock (docs/simulation.md). Half a minute of virtual time takes a fraction of a
-second, and the same seed gives the same run. Schedule the faults first; `run` then
-executes the plan and applies all checkers.
+The real node code (consensus, gossip, block sync and crash recovery) runs on a
+simulated network, disk and clock; see docs/simulation.md. Half a minute of virtual time
+takes a fraction of a second, and the same seed gives the same run. Schedule the faults
+first. `run` then executes the simulation and checks its safety and liveness properties.
 """
 
 import random
@@ -18,7 +18,9 @@ DEFAULT_VALIDATORS = 4
 
 
 class SimulationFailed(AssertionError):
-    """A checker found a violation. The message gives the findings, plan and seed."""
+    """The simulation violated a safety or liveness property. The message gives the
+    violations, the faults and the seed.
+    """
 
 
 class QbftSimulation:
@@ -44,9 +46,11 @@ class QbftSimulation:
     # -- faults
 
     def faults_by_seed(self) -> None:
-        """Replace the plan with the faults that `chandlery simulate --seed` draws.
+        """Use the random faults that `chandlery simulate --seed` generates for this
+        seed.
 
-        Scheduling a timed fault afterwards raises TypeError.
+        They replace any faults scheduled so far. Scheduling a timed fault afterwards
+        raises TypeError.
         """
         self.plan, self._is_drawn = self._drawn, True
 
@@ -107,7 +111,7 @@ class QbftSimulation:
     # -- the run
 
     def run(self) -> Outcome:
-        """Run the plan to its end, and return the Outcome.
+        """Run the simulation with the scheduled faults, and return the Outcome.
 
         Raises SimulationFailed if a property is violated, such as agreement,
         durability, exactly-once inclusion or liveness after the faults end.
@@ -123,7 +127,10 @@ class QbftSimulation:
         return f"simulation of {self.plan.size} validators, seed={self.seed}"
 
     def describe(self) -> str:
-        """Return the plan, any findings and, for seeded faults, a rerun command."""
+        """Return a report of the scheduled faults and any violations found.
+
+        After `faults_by_seed`, it includes a command that reproduces the run.
+        """
         lines = [f"  {line}" for line in self.plan.lines()] or ["  no faults"]
         if self.outcome is not None:
             lines.append(f"height {self.outcome.height}, log {self.outcome.digest}")

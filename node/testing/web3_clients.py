@@ -83,8 +83,9 @@ def _in_order(answers: Any) -> Any:
 
 SEND = "eth_sendTransaction"
 GOSSIP_S = 2.0
-"""Maximum wait for a node to learn of a transaction that was sent to another node.
-After that, the transaction counts as lost in a crash and its nonce is reused.
+"""Seconds to wait for an account's previous transaction to propagate, when the next one
+is sent to a different node. After that, the previous transaction is assumed lost and
+its nonce is reused.
 """
 
 Submit = Callable[[Any], "Future[Any] | None"]
@@ -108,12 +109,15 @@ class AccountSigner:
             account.address: ThreadPoolExecutor(1, "signer") for account in accounts
         }
         self._sent: dict[str, tuple[str, int]] = {}
-        """For each account, the URL that it last sent to and its next nonce."""
+        """Maps each account to (URL of the node it last sent to, its next nonce)."""
 
     def middleware(
         self, url: str
     ) -> "Callable[[Web3 | AsyncWeb3[Any]], Web3Middleware]":
-        """Return the signing middleware for the node at `url`; inject at layer 0."""
+        """Return web3.py middleware that signs transactions for the node at `url`.
+
+        Add it as the innermost middleware, with `inject(..., layer=0)`.
+        """
         node = Web3(HTTPProvider(url, PAST_PROXIES))
         build: Any = SignAndSendRawMiddlewareBuilder.build(self._accounts)
         send = partial(self._send, url, node, build(node))
