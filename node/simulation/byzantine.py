@@ -1,7 +1,7 @@
 """Byzantine validators: real nodes whose outgoing messages are tampered with.
 
-Each runs the same driver as an honest node and has its own key, so it takes part in
-consensus and its false messages carry valid signatures. It never has another
+Each runs the same code as an honest node and has its own key. It therefore takes part
+in consensus, and its false messages carry valid signatures. It never has another
 validator's key.
 """
 
@@ -47,13 +47,17 @@ from chandlery.node.simulation.plan import Lie, quorum_of
 
 FAR = 1 << 40
 NON_VALIDATORS = "PQRSTUV"
-"""Names of keys that are not validators in any simulation."""
+"""Names of simulated signers that are never validators, used for invalid signatures."""
 REMEMBERED = 64
 
 
 @dataclass(slots=True)
 class ByzantineNode:
-    """Tampers with one node's messages; `driver` and `ledger` belong to that node."""
+    """Tampers with the messages that one simulated node sends.
+
+    `lies` lists its misbehaviours. `driver` is the running node, and `ledger` is that
+    node's transaction executor.
+    """
 
     lies: tuple[Lie, ...]
     random: Random
@@ -144,7 +148,7 @@ class ByzantineNode:
         return self._sign(draft)
 
     def _equivocation(self, message: ProposalMessage) -> Message:
-        """Return a second valid proposal for the same round and justification."""
+        """Return a second valid proposal for the same round, with another block."""
         payload = message.signed.payload
         key = (payload.height, payload.round)
         if key not in self._fork:
@@ -161,11 +165,15 @@ class ByzantineNode:
         return BlockReference(block.header, ()) if block else None
 
     def _unjustified(self, message: ProposalMessage) -> Message:
-        """Return a proposal with a randomly chosen flaw in its justification.
+        """Return a proposal whose justification has a randomly chosen flaw.
 
-        The flaws are: too few messages, duplicates, an unknown signer, a wrong round,
-        no justification, a block that was never prepared or was prepared in an earlier
-        round, and a new block in a locked round.
+        The justification is the ROUND_CHANGE and PREPARE messages attached to a
+        proposal. The possible flaws are:
+
+        - It has too few messages, or duplicate messages.
+        - A message is from a non-validator or from the wrong round.
+        - The block was never prepared, or not in the highest prepared round.
+        - The block is new, although a prepared block should be proposed again.
         """
         payload, changes = message.signed.payload, message.round_changes
         block, prepares = message.block, message.prepares
@@ -195,7 +203,9 @@ class ByzantineNode:
         return self._sign(ProposalDraft(payload, block, changes, prepares))
 
     def _false_claim(self, message: RoundChangeMessage) -> Message:
-        """Sometimes make a ROUND_CHANGE claim a prepared block without PREPAREs."""
+        """Sometimes replace a ROUND_CHANGE with one that claims a prepared block but
+        has no PREPARE messages to prove it.
+        """
         change = message.signed.payload
         known = [digest for at, digest in self._blocks if at == change.height]
         if not known or self.random.random() < 0.5:
@@ -218,7 +228,11 @@ class ByzantineNode:
     ) -> tuple[
         BlockReference, tuple[Signed[RoundChange], ...], tuple[Signed[Prepare], ...]
     ]:
-        """Return a block and justification from below the highest prepared round."""
+        """Return the parts of an invalid proposal: (block, ROUND_CHANGEs, PREPAREs).
+
+        The block was prepared in an earlier round than the highest one that the
+        ROUND_CHANGEs report.
+        """
         payload, changes = message.signed.payload, message.round_changes
         claimed = [s.payload.prepared_round or 0 for s in changes]
         for seen in self._seen:
@@ -263,7 +277,9 @@ class ByzantineNode:
         payload: Proposal,
         digest: Hash32,
     ) -> tuple[Signed[RoundChange], ...]:
-        """Include an own ROUND_CHANGE that falsely claims `digest` was prepared."""
+        """Return `changes` with a ROUND_CHANGE from this node that falsely claims that
+        the block `digest` was prepared.
+        """
         claim = RoundChange(payload.height, payload.round, payload.round - 1, digest)
         own = self._sign(RoundChangeDraft(claim)).signed
         others = [signed for signed in changes if signed.author != own.author]
@@ -315,8 +331,10 @@ class ByzantineNode:
     def _false(
         self, blocks: tuple[tuple[bytes, bytes], ...]
     ) -> tuple[tuple[bytes, bytes], ...]:
-        """Falsify a sync response: remove seals, alter the bodies or headers, or append
-        a forged block.
+        """Corrupt the (block, certificate) pairs that are sent to a syncing peer.
+
+        At random, remove commit signatures, alter the bodies or headers, or append a
+        forged block.
         """
         lie = self.random.randrange(5)
         if blocks and lie == 0:
@@ -329,7 +347,10 @@ class ByzantineNode:
         return (*blocks, forged) if forged else blocks
 
     def _thinned(self, raw: bytes) -> bytes:
-        """Return the certificate with too few seals, sometimes padded with bad ones."""
+        """Return a commit certificate with too few valid signatures for a quorum.
+
+        Sometimes a duplicate signature or a non-validator's signature is added.
+        """
         true = CommitCertificate.decode(raw)
         kept = true.seals[: max(1, quorum_of(len(self.driver.head.validators)) - 1)]
         stranger = self._seal(
@@ -364,8 +385,10 @@ class ByzantineNode:
     def _false_certificate(
         self, block: Block, blocks: tuple[tuple[bytes, bytes], ...]
     ) -> CommitCertificate:
-        """Return a certificate whose seals are too few, duplicated, made by
-        non-validators or taken from another block.
+        """Return an invalid commit certificate for `block`.
+
+        Its signatures are too few, duplicated, from non-validators or for another
+        block.
         """
         number, digest = block.header.number, block.digest
         trick = self.random.randrange(5)

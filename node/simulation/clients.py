@@ -1,4 +1,4 @@
-"""Simulated clients that need each transaction included exactly once.
+"""Simulated clients, whose transactions must each be included in exactly one block.
 
 A client talks only to honest hosts. It submits a transaction, polls for it, and after a
 timeout resends the same bytes to a random host. A transaction is acknowledged when a
@@ -38,7 +38,7 @@ class Server(Protocol):
 
     @property
     def driver(self) -> Driver | None:
-        """The host's driver, or None while the host is down."""
+        """The node that is running on the host, or None while the host is down."""
         ...
 
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None: ...
@@ -59,7 +59,9 @@ class Client:
     pending: bytes | None = None
     stopping: bool = False
     queue: list[tuple[int, Address]] = field(default_factory=list)
-    """Transactions to send before any payment, as (kind, argument) pairs."""
+    """Queued administrative transactions, such as adding a validator, as (kind,
+    argument) pairs. They are sent before any further payment.
+    """
 
     async def run(self, is_shopping: bool) -> None:
         """Send transactions until `stopping` is set and none is queued or pending."""
@@ -83,7 +85,9 @@ class Client:
         self.nonce += 1
 
     async def _offer(self, raw: bytes, digest: Hash32) -> bool:
-        """Submit `raw` to a random host and return whether it became final in time."""
+        """Submit the transaction `raw` to a random host. Return whether it appeared in
+        a final block within RESEND_AFTER_S.
+        """
         servers = self.servers()
         if not servers:
             return False

@@ -1,7 +1,7 @@
-"""The record of a simulation, from which the checkers derive the verdict.
+"""The record of everything that happened in a simulation, which the checkers inspect.
 
-Every fact is recorded when it happens, as a line of the event log and, if a checker
-needs it, as a value. The same run gives the same lines, byte for byte.
+Each event is added to a text log when it happens. Events that a checker needs are also
+stored as objects. The same seed gives the same log, byte for byte.
 """
 
 from collections.abc import Callable
@@ -30,15 +30,18 @@ KINDS = tuple(code.name for code in MessageCode)
 
 @dataclass(frozen=True, slots=True)
 class FirstSent:
-    """A record that a host sent one of its own messages for the first time since it
-    started.
+    """A record that a host sent a consensus message that it signed itself.
+
+    Retransmissions are not recorded, except for the first one after a restart.
     """
 
     at_ms: int
     host: str
     message: Message
     is_logged: bool
-    """Whether the message's safety record was durable when it was sent."""
+    """Whether the message was already in the host's on-disk safety log when it was
+    sent.
+    """
     has_body: bool
     """For a COMMIT, whether the block's body was stored when the message was sent."""
 
@@ -55,7 +58,7 @@ class Final:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A record that a host's driver exited without being stopped by the simulation."""
+    """A record that a host's node exited without being stopped by the simulation."""
 
     at_ms: int
     host: str
@@ -64,7 +67,7 @@ class Ended:
 
 @dataclass(frozen=True, slots=True)
 class Equivocation:
-    """A record that a host's engine received two conflicting payloads from one
+    """A record that a host received two conflicting consensus messages from one
     validator.
     """
 
@@ -76,8 +79,9 @@ class Equivocation:
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """A record that an operator gave a host a new safety log, which forbids signing up
-    to the height `above`.
+    """A record that a host's safety log was recreated, as by `chandlery recover`.
+
+    The new log lets the host sign only for heights greater than `above`.
     """
 
     at_ms: int
@@ -96,7 +100,9 @@ class History:
     ended: list[Ended] = field(default_factory=list)
     recovered: list[Recovered] = field(default_factory=list)
     doubled: dict[Equivocation, int] = field(default_factory=dict)
-    """The equivocations that hosts must store as evidence, and when they saw them."""
+    """Maps each equivocation that a host observed to the time in ms when it did so. The
+    host must store evidence of each one.
+    """
     proposals: dict[tuple[str, int, int, Hash32], list[ProposalMessage]] = field(
         default_factory=dict
     )
@@ -107,11 +113,13 @@ class History:
     """Transactions that left a pool without being included or reported as dropped."""
     dropped: dict[DropReason, int] = field(default_factory=dict)
     ahead: list[str] = field(default_factory=list)
-    """Blocks whose state was committed before they were in the block log."""
+    """Violations in which a host committed a block's state before storing the block."""
     overflows: list[str] = field(default_factory=list)
     """Descriptions of the buffers that exceeded their limits."""
     lags: list[str] = field(default_factory=list)
-    """Hosts that stayed below a round reached by f+1 others, or did not retransmit."""
+    """Violations in which a host did not catch up to a round that f+1 other validators
+    had reached, or did not retransmit its consensus messages.
+    """
     healed_ms: int = 0
     resumed_ms: dict[str, int] = field(default_factory=dict)
     """The time at which each host first finalized a new block after the faults ended.

@@ -1,7 +1,7 @@
 """A simulated host: a complete node and the machine that it runs on.
 
-The disk (safety log and block store) and the flushed executor state survive crashes.
-`start` recreates everything else, like a new process.
+The safety log (the record of signed messages), the block store and the flushed account
+state survive a crash. `start` recreates everything else, as a new process would.
 """
 
 import asyncio
@@ -48,11 +48,15 @@ COMPACT_BYTES = 4_000
 happens every few heights.
 """
 POOL_LIFETIMES_MS = 8_000, 3_000
-"""Short pool lifetimes: for any transaction, and for one behind a nonce gap."""
+"""How long a transaction may stay in the pool, in ms. The first value applies to any
+transaction, the second to one that waits for a missing earlier nonce.
+"""
 SETTINGS = DriverSettings(sync_timeout_ms=1_500, status_interval_ms=1_000)
 DISK_S, EXECUTOR_S, BACKGROUND_S = 0.004, 0.003, 0.006
 QUICK_SHARE = 0.5
-"""The fraction of starts with zero disk latency and with small jobs run inline."""
+"""The probability that a node starts in a fast mode, in which its disk has no latency
+and small jobs run on the event loop instead of a worker thread.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +73,9 @@ class SharedEnvironment:
     suspects: tuple[Address, ...]
     """The validators whose keys may sign conflicting messages."""
     record: Callable[[str, dict[str, object]], None] | None = None
-    """Receives every event and effect of every engine."""
+    """An optional callback that receives each input and output of every host's
+    consensus engine, with the host's name.
+    """
 
 
 class Host:
@@ -91,13 +97,15 @@ class Host:
         self.clock = NodeClock(around.loop, rate)
         self.signer = SimulatedSigner(name)
         self.context = copy_context()
-        """The context that marks this host's callbacks, so that they can be paused."""
+        """The contextvars context of this host's callbacks. The event loop uses it to
+        hold back those callbacks while the host is paused.
+        """
         self.context.run(OWNER.set, name)
         identity = name[0].encode().ljust(16, b"\0")
         self.store = SimulatedBlockStore(identity, self.disk, random)
         self.store.on_final = self._on_final
         self.driver: Driver | None = None
-        """The running driver, or None while the host is down."""
+        """The running node, or None while the host is down."""
         self.observer: Observer | None = None
         self.ledger: Ledger | None = None
         self.refused = ""
@@ -111,7 +119,9 @@ class Host:
         self._tasks: list[asyncio.Task[None]] = []
         self._port: Port | None = None
         self._starting: object | None = None
-        """A token for the start in progress. A crash clears it."""
+        """A unique object that identifies the startup in progress, or None. A crash
+        resets it to None.
+        """
         FileSafetyLog.create(SAFETY_LOG, self._binding, self.disk)
 
     @property
@@ -135,13 +145,18 @@ class Host:
         return None if self.is_paused else self.store.location(transaction_hash)
 
     async def submit(self, raws: Sequence[bytes]) -> None:
-        """Submit transactions; blocks while the process is paused."""
+        """Submit transactions to the node. If the node is paused, wait until it
+        resumes.
+        """
         if self.driver is not None:
             work = self.driver.submit(raws)
             await self._around.loop.create_task(work, context=self.context)
 
     def save(self, records: Sequence[NodeRecord]) -> None:
-        """Store the peers' address records (`node.driver.ports.RecordKeeper`)."""
+        """Store the peers' network addresses so that they survive a restart.
+
+        This implements `node.driver.ports.RecordKeeper`.
+        """
         self._records = records
 
     async def start(self) -> None:
@@ -247,8 +262,8 @@ class Host:
         """Kill the node's process; a power cut also loses unsynced writes."""
         if self.driver is None and self._starting is None:
             return
-        # A start in progress fails at its next lane call, which may come only after the
-        # host has restarted.
+        # Mark any startup in progress as aborted. Its task notices the crash only when
+        # it next uses a worker thread, which may be after the host has restarted.
         self._starting = None
         self._around.history.note(self.name, f"down: {why}")
         if self.observer is not None:
@@ -266,12 +281,14 @@ class Host:
             task.cancel()
         self.disk.crash(is_power_cut)
         self.store.crash(is_power_cut)
-        self._around.loop.resume(self.name)  # Drain the dead process's callbacks.
+        # If the process was paused, release its held-back callbacks so that they
+        # finish.
+        self._around.loop.resume(self.name)
 
     # --- operator actions on a host that is down ---
 
     def place_log(self, content: bytes | None) -> None:
-        """Replace the safety log, or delete it."""
+        """Overwrite the host's safety log with `content`; None deletes the file."""
         self.disk.place(SAFETY_LOG.name, content)
 
     def recover_log(self, above: int | None) -> None:
@@ -296,7 +313,10 @@ class Host:
     # --- events on a running host ---
 
     def tick(self) -> None:
-        """Check the buffers and sometimes flush the state. Called every second."""
+        """Check the node's invariants, and sometimes flush its account state to disk.
+
+        The simulation calls this once per virtual second.
+        """
         if self.observer is not None and self.is_up and not self.is_paused:
             self.observer.look()
             if self.ledger is not None and self.random.random() < 0.4:
@@ -314,9 +334,11 @@ class Host:
         history.finals.append(Final(history.now_ms(), self.name, final, certificate))
 
     def _on_state(self, digest: Hash32) -> None:
-        """Record a violation if a state is committed before its block is stored.
+        """Record a violation if a block's state is committed before the block is
+        stored.
 
-        A node would reject such a state after a crash.
+        After a crash, the node would find state without its block and reject that
+        state.
         """
         if self.store.height_of(digest) is None:
             self._around.history.ahead.append(f"{digest.hex()[:8]} at {self.name}")

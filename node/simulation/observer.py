@@ -1,7 +1,8 @@
-"""Records what one running host signs, stores and drops, for the checkers.
+"""Records what one running host signs, stores and drops, for the simulation's checks.
 
-It also inspects the node's private state, to record buffers that exceed their limits
-and whether the node keeps up with the other validators' rounds.
+The observer also inspects the node's private state. It records buffers that exceed
+their limits, and cases where the node falls behind the other validators' consensus
+round.
 """
 
 from collections.abc import Iterable, Iterator, Sequence, Sized
@@ -52,11 +53,13 @@ from chandlery.node.txpool.queues import Dropped
 
 Row = tuple[str, int, int]
 MAX_SIGNATURES_KNOWN = 4_096
-"""Bound on the node's own signatures over KEPT_HEIGHTS heights. A height has many
-rounds only during an outage.
+"""Maximum number of its own signatures that a node may hold in memory for the last
+KEPT_HEIGHTS heights. It allows for heights with many rounds, as in an outage.
 """
 MAX_TASKS = 4_096
-"""Bound on one driver's tasks. Each peer request in progress needs a few."""
+"""Maximum number of asyncio tasks that a node may have. Each peer request in progress
+needs a few tasks.
+"""
 
 
 def overflows(driver: Driver) -> list[str]:
@@ -66,10 +69,10 @@ def overflows(driver: Driver) -> list[str]:
 
 
 def lagging(driver: Driver) -> str:
-    """Return why the node should be in a later round, or "" if it should not.
+    """Describe how the node lags behind in consensus rounds; return "" if it does not.
 
-    It should be if f+1 other validators have reached a later round. That round is
-    computed here independently of the engine.
+    A node must move to a later round once f+1 other validators have reached that round.
+    The check is implemented here independently of the consensus engine.
     """
     height = driver._engine._height
     if height is None or height.state.phase is Phase.FINAL:
@@ -90,9 +93,10 @@ def lagging(driver: Driver) -> str:
 
 
 def must_retransmit(driver: Driver) -> bool:
-    """Return whether the node must retransmit every `EngineConfig.resend_ms`.
+    """Return whether the node should currently be resending its consensus messages.
 
-    It must while it is in a round above 0 for which it has signed a message.
+    A node must resend every `EngineConfig.resend_ms` if its current round is above 0
+    and it has signed a message in that round.
     """
     height = driver._engine._height
     if height is None or height.state.round == 0 or driver._context.disk_full:
@@ -166,11 +170,15 @@ def _longest(kept: Iterable[Sized]) -> int:
 
 LOG_NAME = "safety.log"
 MAX_SILENCE_MS = 1_500
-"""Maximum time without a retransmission: three times the simulation's `resend_ms`."""
+"""Maximum time that a node may go without resending its consensus messages when it
+should. It is three times the resend interval (`resend_ms`).
+"""
 
 
 class DurableRecords:
-    """The records in the durable part of a safety log, read as it grows."""
+    """Incrementally reads the synced part of a host's safety log, the file in which the
+    host records the messages that it signs.
+    """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -178,7 +186,7 @@ class DurableRecords:
         self._records: list[bytes] = []
 
     def holds(self, payload: Payload) -> bool:
-        """Return whether the log contains the record of `payload`."""
+        """Return whether the safety log on disk records the signing of `payload`."""
         self._update()
         spelled = _spelled(payload)
         return any(record.startswith(spelled) for record in reversed(self._records))
@@ -224,14 +232,16 @@ class Observer:
             driver.dropped.subscribe(self._on_dropped),
         )
         self._spoke_ms: int | None = None
-        """When the host last sent a message of its own; None for a Byzantine host."""
+        """The time when the host last sent a consensus message that it signed. It stays
+        None for a Byzantine host, whose messages are not observed.
+        """
         self._looked_ms = history.now_ms()
         self._was_silent = False
 
     # --- messages ---
 
     def on_sent(self, message: WireMessage) -> None:
-        """Record the host's own messages when they are first sent."""
+        """Record a consensus message that this host signed, unless it is a resend."""
         if not isinstance(message, CONSENSUS):
             return
         signed = message.signed
@@ -263,8 +273,8 @@ class Observer:
     def _is_old(self, signed: AnySigned) -> bool:
         """Return whether the host already sent this message before a restart.
 
-        A host that has since lost its safety log may receive the message from a peer
-        and relay it.
+        Such a message need not be in the current safety log. The host may have lost its
+        log, and then received the message back from a peer and relayed it.
         """
         return any(fact.message.signed == signed for fact in self._history.signed)
 
@@ -274,10 +284,10 @@ class Observer:
         key = (self._name, payload.height, payload.round, payload.digest)
         self._history.proposals.setdefault(key, []).append(message)
 
-    # --- the pool ---
+    # --- the transaction pool ---
 
     def close(self) -> None:
-        """Stop observing the pool, whose content is lost when the host stops."""
+        """Stop observing the transaction pool, which is lost when the host stops."""
         for stop in self._stops:
             stop()
 
@@ -290,7 +300,9 @@ class Observer:
         counts[item.reason] = counts.get(item.reason, 0) + 1
 
     def look(self) -> None:
-        """Check for buffer overflows, lagging rounds and vanished transactions."""
+        """Check the node for overfull buffers, for lagging behind in consensus rounds,
+        and for transactions that left the pool without a reason.
+        """
         now = self._history
         for text in overflows(self._driver):
             now.overflows.append(f"{self._name}: {text}")
@@ -301,8 +313,8 @@ class Observer:
             for digest in self._admitted
             if digest not in self._driver.pool and self._store.location(digest) is None
         }
-        # Drop notifications can lag, so a transaction must be missing at two
-        # consecutive checks.
+        # The pool may report a dropped transaction with a delay. So count a transaction
+        # as lost only if it is missing in two consecutive checks.
         for digest in gone:
             if digest in self._suspects:
                 now.untraced.append(f"{self._name}: {digest.hex()[:8]}")
@@ -317,9 +329,12 @@ class Observer:
             self._history.lags.append(f"{self._name} {lag}")
 
     def _note_silence(self) -> None:
-        """Record a violation if a retransmission is overdue at two checks in a row."""
+        """Record a violation if the node has failed to resend its consensus messages in
+        two consecutive checks.
+        """
         now_ms = self._history.now_ms()
-        if now_ms - self._looked_ms > MAX_SILENCE_MS:  # The process was paused.
+        # The process was paused, so restart the silence timer.
+        if now_ms - self._looked_ms > MAX_SILENCE_MS:
             self._spoke_ms = now_ms
         self._looked_ms = now_ms
         spoke_ms = now_ms if self._spoke_ms is None else self._spoke_ms
@@ -335,7 +350,9 @@ def _announced(record: bytes) -> bytes:
 
 
 def _spelled(payload: Payload) -> bytes:
-    """Return the start of a payload's record: height, round, code and digest."""
+    """Return the bytes with which the safety log's record of `payload` begins: the
+    encoded height, round, message type and digest.
+    """
     digest = (
         payload.prepared_digest if isinstance(payload, RoundChange) else payload.digest
     )

@@ -1,12 +1,16 @@
-"""Derives the fault schedule of a simulation from its seed.
+"""Derives a simulation's schedule of faults, the plan, from its seed.
 
-A plan stays within the protocol's fault model: Byzantine validators, duplicated keys,
-cloned disks and lost or restored safety logs affect at most f validators in total.
-Crashes, pauses, partitions and disk errors are unlimited until all faults end at
-`heal_s`. In a plan without Byzantine validators, more than f may lose their logs
-together; the chain then halts until all are recovered manually. Links may be missing
-permanently, as long as the honest validators stay connected. Faults are independent, so
-removing some (`with_faults`) does not change the others.
+A plan stays within the protocol's fault model. At most f validators in total are
+Byzantine, share their key with a second host, or have a lost or outdated safety log
+(the record of signed messages). Crashes, pauses, partitions and disk errors are
+unlimited until all faults end at `heal_s`.
+
+There is one exception. In a plan without Byzantine validators, more than f validators
+may lose their safety logs together. The chain then halts until all are recovered
+manually.
+
+Links may be missing permanently, as long as the honest validators stay connected.
+Faults are independent, so removing some (`with_faults`) does not change the others.
 """
 
 from collections.abc import Iterator
@@ -21,17 +25,20 @@ SIZES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
 FAULTS_FROM_S, HEAL_S = 1.0, 16.0
 MAX_FAULTS = 9
 WIPED = 0.1
-"""The fraction of plans without faulty validators in which more than f validators lose
-their safety logs.
+"""The probability that more than f validators lose their safety logs at once. It
+applies only to simulations that have no other faulty validators.
 """
 CHANGED = 0.2
-"""The fraction of plans in which the chain's settings change."""
+"""The probability that the chain's settings change during a simulation."""
 WRONG_TIME = 0.1
-"""The fraction of plans in which all clocks are far ahead for a while."""
+"""The probability that a simulation sets all clocks far ahead for a while."""
 
 
 def liars_survived(count: int) -> int:
-    """Return f for `count` validators, independently of the code under test."""
+    """Return f, the number of Byzantine validators that `count` validators tolerate.
+
+    It is computed independently of the code under test.
+    """
     return (count - 1) // 3
 
 
@@ -41,21 +48,26 @@ def quorum_of(count: int) -> int:
 
 
 PARTIAL, MISSING = 0.2, 0.6
-"""The fraction of plans with a partial mesh, and the fraction of links it omits."""
+"""PARTIAL is the probability that a simulated network is not fully connected. In such a
+network, MISSING is the probability that a non-essential link is absent.
+"""
 MOVING = 0.12
-"""The fraction of plans in which some hosts change their IP address."""
+"""The probability that some hosts change their IP address during a simulation."""
 
 
 FAR, FARTHEST_MS = 0.2, 150
-"""The fraction of plans with distant hosts, and their maximum one-way delay."""
+"""FAR is the probability that a simulation has geographically distant hosts.
+FARTHEST_MS is the maximum one-way delay between them.
+"""
 NEAR, NEAR_FROM_SEED = 0.3, 1_000
-"""The fraction of the remaining plans with all hosts on one local network, and the
-first seed that it applies to. Tests and lessons rely on the plans of lower seeds.
+"""NEAR is the probability that all hosts are on one local network, in a simulation
+without distant hosts. It applies only to seeds from NEAR_FROM_SEED on, because tests
+and lessons depend on the exact faults of lower seeds.
 """
 
 
 class Kind(StrEnum):
-    """The kinds of fault. Each starts at a set time and most end by `heal_s`."""
+    """The kinds of fault that a simulation can inject. Most are temporary."""
 
     KILL = "process killed"
     POWER = "power cut"
@@ -111,7 +123,9 @@ class Lie(StrEnum):
 
 
 LIES = (*Lie, *(Lie.UNJUSTIFIED, Lie.FALSE_SYNC) * 3, Lie.EQUIVOCATE, Lie.DOUBLE_SIGN)
-"""The list from which misbehaviours are drawn. Those with many variants repeat."""
+"""The list from which Byzantine behaviours are drawn at random. Behaviours with many
+variants are listed several times, so that they are drawn more often.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,8 +148,9 @@ class Fault:
 class Plan:
     """The network and the faults of one simulation.
 
-    `spare` names an observer that later joins as a validator; it is "" if there is
-    none.
+    `spare` is the name of an extra node that becomes a validator during the simulation,
+    or "" if there is none. `twins` names the validators whose key also runs on a second
+    host.
     """
 
     seed: int
@@ -144,7 +159,9 @@ class Plan:
     liars: tuple[tuple[str, tuple[Lie, ...]], ...]
     twins: tuple[str, ...]
     rates: tuple[float, ...]
-    """The clock rate of each validator, followed by that of the spare."""
+    """The clock speed of each initial validator, where 1.0 is true time. The last entry
+    is for the node that may join later (`spare`).
+    """
     pool_limit: int
     clients: int
     faults: tuple[Fault, ...]
@@ -158,8 +175,10 @@ class Plan:
 
     @property
     def faulty(self) -> tuple[str, ...]:
-        """The validators that may equivocate: those that are Byzantine, have a twin or
-        a clone, or restore an old safety log.
+        """The validators that may sign conflicting messages.
+
+        They are Byzantine, or their key runs on two hosts, or their safety log is
+        replaced by an old copy.
         """
         kinds = (Kind.OLD_LOG, Kind.CLONE)
         copied = [fault.hosts[0] for fault in self.faults if fault.kind in kinds]
@@ -167,16 +186,16 @@ class Plan:
 
     @property
     def wiped(self) -> tuple[str, ...]:
-        """The validators in a group of more than f that lose their safety logs
-        together. They may exit with code 3.
+        """The validators that lose their safety logs in a `Kind.WIPE` fault, which hits
+        more than f validators at once. These nodes may exit with code 3.
         """
         lost = [fault.hosts for fault in self.faults if fault.kind is Kind.WIPE]
         return tuple(dict.fromkeys(name for names in lost for name in names))
 
     def with_faults(self, kept: tuple[int, ...]) -> "Plan":
-        """Return the plan with only the faults at the `kept` positions.
+        """Return a copy of the plan with only the faults whose indices are in `kept`.
 
-        Positions count the Byzantine validators first, then the twins, then `faults`.
+        The indices run through `liars`, then `twins`, then `faults`.
         """
         liars, twins = len(self.liars), len(self.twins)
         return replace(
@@ -189,7 +208,9 @@ class Plan:
         )
 
     def lines(self) -> list[str]:
-        """Return one line of text per fault, in the order of `with_faults`."""
+        """Return one line of text per fault, in the index order that `with_faults`
+        uses.
+        """
         liars = [f"liar {name}: {', '.join(lies)}" for name, lies in self.liars]
         twins = [
             f"twin {name}2: the key of {name} on a second host" for name in self.twins
@@ -256,14 +277,15 @@ def plan_of(seed: int, size: int | None = None) -> Plan:
 def _missing_links(
     random: Random, names: list[str], bad: list[str], gone: list[str]
 ) -> list[Fault]:
-    """Return the links that are permanently missing, in plans with a partial mesh.
+    """Randomly choose links that are absent for the whole simulation, if any.
 
-    The honest validators stay connected without relying on faulty ones.
+    The honest validators always stay connected without relying on faulty ones.
     """
     if random.random() >= PARTIAL:
         return []
     honest = [name for name in random.sample(names, len(names)) if name not in bad]
-    # A validator that leaves stops relaying.
+    # Sort validators that will leave to the end, so that no remaining validator depends
+    # on them to relay messages.
     honest.sort(key=lambda name: name in gone)
     needed = {(random.choice(honest[:n]), honest[n]) for n in range(1, len(honest))}
     return [
@@ -277,7 +299,11 @@ def _missing_links(
 def _without_hermits(
     unlinked: list[Fault], logs: list[str], settled: list[str]
 ) -> list[Fault]:
-    """Restore links so that each host in `logs` has an honest peer to sync from."""
+    """Return the missing links `unlinked`, minus any that must exist for syncing.
+
+    Each host in `logs` has a safety log fault, and needs a link to at least one of the
+    honest validators in `settled`.
+    """
     for name in logs:
         cut = [f for f in unlinked if name in f.hosts and set(f.hosts) & set(settled)]
         if len(cut) == len(settled):
@@ -286,7 +312,7 @@ def _without_hermits(
 
 
 def _changes(random: Random) -> Iterator[Fault]:
-    """Yield up to three changes to the chain's settings, in some plans."""
+    """With probability CHANGED, yield one to three changes to the chain's settings."""
     if random.random() < CHANGED:
         for _ in range(random.randrange(1, 4)):
             at_s = round(random.uniform(FAULTS_FROM_S, HEAL_S), 3)
@@ -294,7 +320,7 @@ def _changes(random: Random) -> Iterator[Fault]:
 
 
 def _moves(random: Random, names: list[str]) -> Iterator[Fault]:
-    """Yield address changes for some hosts, possibly simultaneous.
+    """With probability MOVING, yield IP address changes for several hosts.
 
     At least two hosts keep their address, so that the others can find each other
     through them.
@@ -307,7 +333,11 @@ def _moves(random: Random, names: list[str]) -> Iterator[Fault]:
 
 
 def _distances(seed: int, names: list[str]) -> Iterator[Fault]:
-    """Yield link delays that place the hosts at up to three sites along a line."""
+    """Randomly yield link delays that model the hosts' geography.
+
+    The hosts are spread over up to three sites along a line, or share a local network,
+    or keep the default delays.
+    """
     random = Random(f"{seed}/places")
     if random.random() >= FAR:
         if seed >= NEAR_FROM_SEED and random.random() < NEAR:
@@ -323,7 +353,9 @@ def _distances(seed: int, names: list[str]) -> Iterator[Fault]:
 def _roles(
     bad: list[str], random: Random
 ) -> tuple[list[tuple[str, tuple[Lie, ...]]], list[str], list[str]]:
-    """Split the faulty validators into Byzantine ones, twins and safety log faults."""
+    """Randomly divide the faulty validators into three groups: those that are
+    Byzantine, those whose key runs on a second host, and those with a safety log fault.
+    """
     liars, twins, logs = list[tuple[str, tuple[Lie, ...]]](), list[str](), list[str]()
     for name in bad:
         role = random.random()
@@ -338,7 +370,10 @@ def _roles(
 
 
 def _log_faults(random: Random, name: str, names: list[str]) -> list[Fault]:
-    """Return a safety log fault for one host, and sometimes a later recovery."""
+    """Return a random fault that deletes, replaces or copies a host's safety log.
+
+    It is sometimes followed by a `chandlery recover` on that host.
+    """
     kind = random.choice((Kind.LOST_LOG, Kind.FOREIGN_LOG, Kind.OLD_LOG, Kind.CLONE))
     at_s = round(random.uniform(2, 12), 3)
     until_s = at_s + round(random.uniform(0.1, 2), 3)
@@ -353,15 +388,16 @@ def _log_faults(random: Random, name: str, names: list[str]) -> list[Fault]:
 
 
 def _dark(random: Random, locks: Fault) -> Fault:
-    """Return a power cut of all hosts while a block is locked, so that only the copies
-    on disk remain.
+    """Return a power cut of all hosts during the fault `locks`, which drops COMMITs.
+
+    A block that is prepared but not final then survives only on the hosts' disks.
     """
     at_s = round(random.uniform(locks.at_s, locks.until_s), 3)
     return Fault(at_s, at_s + round(random.uniform(0.1, 1), 3), Kind.BLACKOUT)
 
 
 def _wrong_time(seed: int, names: list[str]) -> list[Fault]:
-    """Return, in some plans, a fault that sets all clocks ahead for a while."""
+    """With probability WRONG_TIME, return a fault that sets all clocks ahead."""
     random = Random(f"{seed}/time")
     if random.random() >= WRONG_TIME:
         return []
@@ -379,7 +415,9 @@ def _wipe(random: Random, names: list[str]) -> Fault:
 
 
 MUTED = (0, 1, 2, 2, 2, 3)
-"""The message codes to drop. COMMIT repeats, as losing it leaves blocks locked."""
+"""The consensus message types that a fault may drop. COMMIT (2) is listed three times,
+because losing COMMITs exercises the case of blocks that are prepared but not final.
+"""
 POINT = (
     Kind.KILL,
     Kind.POWER,
@@ -392,7 +430,10 @@ POINT = (
 
 
 def _fault(random: Random, names: list[str], honest: list[str]) -> Fault:
-    """Return a random fault of a kind that does not count toward the f limit."""
+    """Return a random benign fault, such as a crash, a partition or message loss.
+
+    Such faults do not count toward the limit of f faulty validators.
+    """
     kind = random.choice(
         [k for k in Kind if k not in _BUDGETED] + [Kind.MUTE, Kind.LOCKS]
     )
@@ -405,8 +446,9 @@ def _fault(random: Random, names: list[str], honest: list[str]) -> Fault:
         value = random.randrange(1, 12) + random.choice((0.0, 0.25, 0.5))
     elif kind is Kind.JUMP:
         value = float(random.choice((-3600, -60, -5, 5, 14, 60, 3600)))
-        # Only one host may jump past the drift limit here, because a quorum must accept
-        # each timestamp. `_wrong_time` moves all clocks together.
+        # Let only one host's clock jump beyond the allowed clock drift, because a
+        # quorum must still accept each block's timestamp. `_wrong_time` covers the case
+        # in which all clocks jump together.
         if value > 14:
             hosts, value = (honest[0],), value if len(names) >= 4 else 14.0
     elif kind is Kind.LOCKS:

@@ -1,4 +1,4 @@
-"""Runs and checks one simulation, and shrinks a failing plan to the faults it needs."""
+"""Runs and checks a simulation, and finds the faults needed to reproduce a failure."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ from chandlery.node.simulation.world import Record, World
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The result of one plan."""
+    """The result of one simulation."""
 
     plan: Plan
     verdict: Verdict
@@ -36,15 +36,17 @@ class Outcome:
 
 
 def simulate(plan: Plan, record: Record | None = None) -> Outcome:
-    """Run the plan to its end and check it."""
+    """Run a simulation with the faults in `plan`, and check its properties."""
     return simulate_with(plan, lambda _: None, record)
 
 
 def simulate_with(
     plan: Plan, prepare: Callable[[World], None], record: Record | None = None
 ) -> Outcome:
-    """Run like `simulate`, but call `prepare` on the world before it starts."""
-    with quiet_logs(), uncollected():  # The world must not outlive this block.
+    """Run like `simulate`, but first call `prepare` with the simulated network."""
+    # No reference to the simulated network may outlive this block, so that the final
+    # garbage collection can free it.
+    with quiet_logs(), uncollected():
         return _outcome(plan, prepare, record)
 
 
@@ -95,22 +97,23 @@ def _end(loop: VirtualLoop) -> None:
 def uncollected() -> Iterator[None]:
     """Disable garbage collection during a simulation, and collect once at the end.
 
-    The collector would take a tenth of the run time and find little. The final
-    collection frees the world, which has reference cycles, at a predictable time.
+    Automatic collection would take a tenth of the run time and free little. The final
+    collection is needed because the simulated network has reference cycles.
     """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        gc.collect(0)  # All objects created meanwhile are in the youngest generation.
+        # With the collector disabled, all new objects stayed in generation 0.
+        gc.collect(0)
         if was_enabled:
             gc.enable()
 
 
 @contextlib.contextmanager
 def quiet_logs() -> Iterator[None]:
-    """Disable the nodes' logs, which are full of planned failures."""
+    """Silence the nodes' logging, since injected faults cause many expected errors."""
     logger = logging.getLogger("chandlery")
     level = logger.level
     logger.setLevel(logging.CRITICAL + 1)
@@ -121,7 +124,7 @@ def quiet_logs() -> Iterator[None]:
 
 
 def fails(plan: Plan) -> bool:
-    """Run the plan and return whether a checker finds a violation."""
+    """Simulate the faults in `plan`, and return whether any property is violated."""
     return not simulate(plan).verdict.is_clean
 
 
@@ -142,18 +145,18 @@ def shrink(plan: Plan, is_failing: Callable[[Plan], bool] = fails) -> tuple[int,
 
 
 class TraceWriter:
-    """Writes the full event log to a file as JSON lines; call `finish` at the end.
+    """Writes a simulation's full event log to a file as JSON lines.
 
-    Each `{"host", "entry"}` line is an event or effect of one engine, in the format of
-    `node.driver.event_log`. The `{"line"}` lines at the end hold the network's log. The
-    same seed gives the same bytes.
+    Each `{"host", "entry"}` line is an input or output of one host's consensus engine,
+    in the format of `node.driver.event_log`. Call `finish` at the end to append the
+    network's log as `{"line"}` lines. The same seed gives the same bytes.
     """
 
     def __init__(self, file: TextIO) -> None:
         self._file = file
 
     def record(self, host: str, entry: dict[str, object]) -> None:
-        """Write one event or effect of a host's engine."""
+        """Write one input or output of a host's consensus engine."""
         self._write({"host": host, "entry": entry})
 
     def finish(self, lines: Sequence[str]) -> None:

@@ -1,8 +1,9 @@
-"""A simulated network: hosts, links, clients and the faults of a plan.
+"""A simulated network: hosts, links, clients and the injected faults.
 
-The faults run first, and then all of them end except Byzantine behaviour and missing
-links. After that, the clients must finish and every honest host must finalize new
-blocks before a deadline.
+A simulation has two phases. In the first, the scheduled faults occur. In the second,
+all faults have ended except Byzantine behaviour and permanently missing links. The
+clients must then finish, and every honest host must finalize new blocks before a
+deadline.
 """
 
 import asyncio
@@ -35,8 +36,8 @@ CHAIN_ID = 7_001
 OPERATOR, BURSTER, FIRST_CLIENT = 0, 1, 2
 SHOPPING_AFTER_HEALING_S = 2.0
 SLACK_S = 6.0
-"""Extra recovery time beyond the protocol's bound, for reconnects, sync timeouts and
-clock drift.
+"""Seconds added to the deadline by which the network must recover after the faults end.
+They allow for reconnects, sync timeouts and clock drift.
 """
 MUTED_LOSS = 0.9
 TICK_S = 1.0
@@ -74,9 +75,10 @@ def genesis_of(size: int, founded_s: int = -10) -> Genesis:
 
 
 def resume_bound_s(plan: Plan) -> float:
-    """Return the time allowed for recovery after the faults end.
+    """Return the seconds that the network may take to recover after the faults end.
 
-    It is f+1 maximum round timeouts, plus the time for one block, plus SLACK_S.
+    The result is f+1 times the longest round timeout, plus the time for one block, plus
+    SLACK_S.
     """
     config = consensus_of(plan.size)
     cap_s = config.round_timeout_ms * config.round_timeout_cap_factor / 1000
@@ -85,7 +87,9 @@ def resume_bound_s(plan: Plan) -> float:
 
 
 class World:
-    """The hosts, network and clients of one simulation; `run` fills its history."""
+    """The hosts, network and clients of one simulation. `run` executes the simulation
+    and records its events in `history`.
+    """
 
     def __init__(
         self, plan: Plan, loop: VirtualLoop, record: Record | None = None
@@ -133,11 +137,14 @@ class World:
         self._bursts = self._random("bursts")
         self._tasks: list[asyncio.Task[None]] = []
         self.before_healing: Callable[[], Awaitable[None]] = self._pass_time
-        """Awaited until the faults should end. Tests replace it to act meanwhile."""
+        """An async function that runs while the faults are active; all faults end when
+        it returns. By default it only waits. Tests replace it to inject their own
+        actions.
+        """
 
     @property
     def honest(self) -> list[Host]:
-        """The hosts that must never equivocate."""
+        """The hosts that are not faulty, which must never sign conflicting messages."""
         faulty = self.plan.faulty
         return [h for h in self.hosts.values() if h.name[0] not in faulty]
 
@@ -160,7 +167,7 @@ class World:
             client.stopping = True
         deadline_s = healed_s + resume_bound_s(self.plan)
         while not (self.loop.time() >= deadline_s or self._is_settled()):  # noqa: ASYNC110
-            # In virtual time polling is free, and keeps the end deterministic.
+            # Polling takes no real time here, and it makes the end time deterministic.
             await asyncio.sleep(0.5)
         await asyncio.sleep(0.5)
         for client in (*self.clients, self.operator):
@@ -293,7 +300,11 @@ class World:
         return copies[0] if fault.kind is Kind.OLD_LOG and copies else None
 
     def _recover_wiped(self) -> None:
-        """Stop all hosts and recover the wiped ones above the highest stored block."""
+        """Simulate `chandlery recover` on the validators that lost their safety logs.
+
+        All hosts are stopped first. The recovered validators may sign only above the
+        highest block that any host has stored.
+        """
         if self.plan.wiped:
             self._stop_all(False, "all operators stop their nodes")
             newest = max(host.height for host in self.hosts.values())
@@ -305,8 +316,8 @@ class World:
         wire = self.wire
         match fault.kind:
             case Kind.SPLIT:
-                # Hosts that join later are on neither side, so their links stay
-                # unchanged.
+                # Remember the hosts on the other side of the partition, so that ending
+                # it restores exactly the same links even if a host has joined since.
                 others = self._apart.setdefault(
                     fault, [n for n in self.hosts if n not in fault.hosts]
                 )
@@ -334,10 +345,10 @@ class World:
                 pass
 
     def _cut(self, fault: Fault, one: str, other: str, sign: int) -> None:
-        """Start or end the failure of one link.
+        """Start (`sign` = +1) or end (-1) the failure of the link between two hosts.
 
-        If the fault starts at an odd millisecond, the connection breaks; otherwise
-        messages are dropped silently.
+        The link either breaks its connection or silently drops messages. The parity of
+        the fault's start time in milliseconds selects between the two.
         """
         if round(fault.at_s * 1000) % 2:
             if sign > 0:
@@ -357,7 +368,8 @@ class World:
 
     async def _heal(self) -> None:
         """End all faults and restart crashed hosts."""
-        await asyncio.sleep(0.001)  # Let the faults that end at this instant end first.
+        # Let faults scheduled to end at this exact time finish first.
+        await asyncio.sleep(0.001)
         self.history.note("", "healed")
         self.history.healed_ms = self.loop.now_ms
         self._recover_wiped()
@@ -376,7 +388,9 @@ class World:
             self._revive(host)
 
     def _revive_late(self) -> None:
-        """Restart nodes that exited just after healing because of an earlier fault."""
+        """Restart nodes that exited shortly after the faults ended, because of a disk
+        error that was injected earlier.
+        """
         healed_ms = self.history.healed_ms
         for ended in self.history.ended:
             is_late = 0 < healed_ms <= ended.at_ms <= healed_ms + TICK_S * 1000
@@ -394,7 +408,7 @@ class World:
         self._tasks.append(self.loop.create_task(work, context=context))
         return self._tasks[-1]
 
-    # --- the end ---
+    # --- detecting recovery after the faults end ---
 
     def _note_resumed(self) -> None:
         history = self.history
@@ -411,8 +425,10 @@ class World:
                 history.resumed_ms.setdefault(final.host, final.at_ms)
 
     def _is_settled(self) -> bool:
-        """Return whether the clients are done and the honest hosts have resumed,
-        reconnected and come within one block of each other.
+        """Return whether the simulation can end.
+
+        All clients must be done. The honest hosts must have finalized a new block, be
+        connected, and be within one block of each other.
         """
         self._note_resumed()
         clients = (*self.clients, self.operator)

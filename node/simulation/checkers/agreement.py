@@ -42,7 +42,7 @@ def agreement(finals: Sequence[Final]) -> Iterator[str]:
 def validators_by_height(
     genesis: Genesis, finals: Sequence[Final]
 ) -> dict[int, tuple[Address, ...]]:
-    """Return the validators of each height, which result from executing its parent."""
+    """Return the validator set for each height, as determined by the previous block."""
     sets = {1: genesis.validators.addresses}
     for final in finals:
         sets.setdefault(final.block.header.number + 1, final.block.validators.addresses)
@@ -50,7 +50,9 @@ def validators_by_height(
 
 
 def certificates(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
-    """Check that each certificate has a quorum of the right validators' seals."""
+    """Check that each commit certificate is signed by a quorum of the validators for
+    its height.
+    """
     domain = SigningDomain(genesis.chain_id, genesis.digest)
     sets = validators_by_height(genesis, finals)
     checked: dict[bytes, None] = {}
@@ -75,7 +77,7 @@ def certificates(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
 
 
 def validity(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
-    """Check that an independent executor reproduces the roots of every final block."""
+    """Check that every final block is valid, by executing it again from the genesis."""
     ledger = Ledger(genesis, StateDisk())
     sets = validators_by_height(genesis, finals)
     parent = genesis.header
@@ -101,10 +103,11 @@ def validity(genesis: Genesis, finals: Sequence[Final]) -> Iterator[str]:
 
 
 def timestamps(genesis: Genesis, finals: Sequence[Final], plan: Plan) -> Iterator[str]:
-    """Check that no block's timestamp is ahead of every validator's clock.
+    """Check that no block's timestamp is ahead of the fastest validator clock.
 
-    A block other than the first may repeat its parent's timestamp. If the plan has
-    faulty validators, the chain's drift limit is allowed as well.
+    A block may always repeat its parent's timestamp, unless the parent is the genesis.
+    If some validators are faulty, a timestamp may be ahead by up to
+    `max_clock_drift_s`.
     """
     drift_s = genesis.consensus.max_clock_drift_s if plan.faulty else 0
     jumps = [fault for fault in plan.faults if fault.kind is Kind.JUMP]

@@ -1,10 +1,10 @@
-"""Checks that stored evidence is valid and that observed equivocation is stored.
+"""Checks that hosts store valid evidence of every equivocation that they observe.
 
-`EquivocationWatch` sits between a host's event loop and its engine, and independently
-records the equivocations that the engine saw: two different payloads of one type and
-round from one validator, both processed at the current height. Each must end up on the
-host's disk, unless the host crashed first. ROUND_CHANGEs are excluded, because the
-engine keeps only the latest.
+A validator equivocates if it signs two different messages of the same type, height and
+round. `EquivocationWatch` independently records each equivocation that a host's
+consensus engine receives for its current height. The evidence must end up on the host's
+disk, unless the host crashes first. ROUND_CHANGE messages are excluded, because the
+engine keeps only each validator's latest one.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -23,7 +23,9 @@ from chandlery.node.simulation.machine.keys import SimulatedVerifier, name_of
 
 
 class EquivocationWatch:
-    """Wraps a host's engine until its next restart (`node.driver.loop.Steps`)."""
+    """Wraps a host's consensus engine and records the conflicting messages that the
+    engine receives. It implements `node.driver.loop.Steps`.
+    """
 
     def __init__(
         self,
@@ -62,8 +64,8 @@ class EquivocationWatch:
             self._state = state
             self._first, self._crowded = {}, {}
         kind = int(payload.code)
-        # The engine keeps only ROUNDS_KEPT rounds, so beyond that it may miss a
-        # conflict.
+        # The engine keeps a validator's messages for at most ROUNDS_KEPT rounds. Past
+        # that limit it may miss a conflict, so no evidence is expected.
         if len(_kept(state, kind).get(author, {})) >= ROUNDS_KEPT:
             self._crowded[author, kind] = None
         first = self._first.setdefault((author, kind, payload.round), payload.digest)
@@ -78,7 +80,9 @@ def _kept(state: HeightState, kind: int) -> Mapping[Address, Mapping[int, Any]]:
 
 
 def forget_unstored(history: History, host: str, kept: Iterable[Evidence]) -> None:
-    """Stop expecting evidence that `host` had not stored when it crashed."""
+    """After a crash of `host`, stop requiring the equivocation evidence that it had not
+    yet written to disk. `kept` is the evidence that it did write.
+    """
     found = dict.fromkeys(_doubled(host, evidence) for evidence in kept)
     for seen in [s for s in history.doubled if s.host == host and s not in found]:
         del history.doubled[seen]
@@ -87,7 +91,9 @@ def forget_unstored(history: History, host: str, kept: Iterable[Evidence]) -> No
 def true_evidence(
     host: str, kept: Iterable[Evidence], domain: SigningDomain, guilty: Iterable[str]
 ) -> Iterator[str]:
-    """Check that a host's evidence is valid and accuses no honest validator."""
+    """Check that a host's stored evidence of equivocation is valid, and that it accuses
+    no honest validator.
+    """
     names = tuple(guilty)
     for found in kept:
         accused = name_of(found.first.author)

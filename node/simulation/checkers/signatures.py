@@ -1,7 +1,8 @@
-"""Checks that honest hosts never sign conflicting messages or send before persisting.
+"""Checks the consensus messages that honest hosts sign.
 
-The checks use only the recorded messages, across all crashes of a host. The rules for
-justified proposals are implemented here independently of the code under test.
+A host must never sign conflicting messages, even across crashes, and must record each
+message on disk before sending it. The checks use only the recorded messages. The rules
+for justified proposals are implemented here independently of the code under test.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,10 +28,10 @@ Sets = Mapping[int, tuple[Address, ...]]
 def without_recovered(
     signed: Sequence[FirstSent], recovered: Sequence[Recovered]
 ) -> list[FirstSent]:
-    """Return the signatures that the checkers should consider.
+    """Return the signed messages, except those excused by `chandlery recover`.
 
-    An operator who runs `recover` takes responsibility for the host's earlier
-    signatures above the given height, so those are left out.
+    After a recovery, a host no longer knows what it signed above the recovery height.
+    Its earlier messages for those heights are therefore not checked.
     """
     return [
         fact
@@ -55,8 +56,10 @@ def contradictions(signed: Sequence[FirstSent]) -> Iterator[str]:
 
 
 def locks(signed: Sequence[FirstSent]) -> Iterator[str]:
-    """Check that after a COMMIT, a host's later ROUND_CHANGEs at that height report a
-    prepared round at least as high.
+    """Check that no host forgets a block for which it sent a COMMIT.
+
+    After a COMMIT in round r, the host's later ROUND_CHANGE messages for that height
+    must report a prepared round of at least r.
     """
     committed: dict[tuple[str, int], int] = {}
     for fact in signed:
@@ -73,7 +76,11 @@ def locks(signed: Sequence[FirstSent]) -> Iterator[str]:
 
 
 def durability(signed: Sequence[FirstSent]) -> Iterator[str]:
-    """Check that safety records and committed bodies are durable before sending."""
+    """Check that hosts write to disk before they send a consensus message.
+
+    Every message must be in the safety log, the on-disk record of what the host has
+    signed. For a COMMIT, the block's body must be stored too.
+    """
     for fact in signed:
         payload = fact.message.signed.payload
         place = f"{payload.code.name} {payload.height}/{payload.round} of {fact.host}"
@@ -84,7 +91,10 @@ def durability(signed: Sequence[FirstSent]) -> Iterator[str]:
 
 
 def rounds(signed: Sequence[FirstSent]) -> Iterator[str]:
-    """Check that no Byzantine validator pulls an honest host to a huge round."""
+    """Check that no honest host jumps to an implausibly high consensus round.
+
+    Byzantine validators try to cause such jumps.
+    """
     for fact in signed:
         payload = fact.message.signed.payload
         if payload.round > HIGHEST_ROUND:
@@ -94,14 +104,17 @@ def rounds(signed: Sequence[FirstSent]) -> Iterator[str]:
 
 @dataclass(frozen=True, slots=True)
 class AgreedChain:
-    """The agreed chain, against which justifications are checked."""
+    """The final headers and validator sets, which are needed to check proposals."""
 
     sets: Sets
     headers: Mapping[int, Header]
     """The final headers by height, including the genesis header."""
 
     def is_justified(self, message: ProposalMessage) -> bool:
-        """Return whether the proposal is justified; True if its height is unknown."""
+        """Return whether a PROPOSAL satisfies QBFT's justification rules.
+
+        Return True if the validators or the parent block for its height are unknown.
+        """
         height = message.signed.payload.height
         if height not in self.sets or height - 1 not in self.headers:
             return True
@@ -138,7 +151,9 @@ def prepares(
 
 
 def proposer_of(members: tuple[Address, ...], parent: Header, round_: int) -> Address:
-    """Return the proposer of `round_`, in round-robin order after the parent's."""
+    """Return the proposer of `round_`. Validators take turns in address order, starting
+    after the proposer of the parent block.
+    """
     above = [member for member in members if member > parent.coinbase]
     ring = [*above, *(member for member in members if member <= parent.coinbase)]
     return ring[round_ % len(ring)]
@@ -147,7 +162,9 @@ def proposer_of(members: tuple[Address, ...], parent: Header, round_: int) -> Ad
 def is_justified(
     message: ProposalMessage, members: tuple[Address, ...], parent: Header
 ) -> bool:
-    """Return whether the specification's `isProposalJustification` holds."""
+    """Return whether a PROPOSAL satisfies `isProposalJustification` in the QBFT
+    specification.
+    """
     proposal, quorum = message.signed.payload, quorum_of(len(members))
     proposer = proposer_of(members, parent, proposal.round)
     is_fresh = message.block.header.coinbase == proposer and not message.prepares

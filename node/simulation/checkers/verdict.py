@@ -69,7 +69,9 @@ def _findings(world: World) -> Iterator[str]:
 
 
 def liveness(world: World) -> Iterator[str]:
-    """Check that every honest host resumes in time and every client finishes."""
+    """Check that after the faults end, every honest host finalizes a block in time and
+    every client's transactions complete.
+    """
     history, bound_s = world.history, resume_bound_s(world.plan)
     for host in world.honest:
         resumed_ms = history.resumed_ms.get(host.name)
@@ -96,7 +98,7 @@ def settings(world: World) -> Iterator[str]:
 
 
 def evidence(world: World) -> Iterator[str]:
-    """Check that the evidence stored by honest hosts is valid and complete."""
+    """Check that honest hosts store valid evidence of every equivocation they saw."""
     domain = SigningDomain(world.genesis.chain_id, world.genesis.digest)
     guilty = (*world.plan.faulty, *world.plan.wiped)
     for host in world.honest:
@@ -108,7 +110,11 @@ def evidence(world: World) -> Iterator[str]:
 def endings(
     history: History, honest: list[str], wiped: tuple[str, ...]
 ) -> Iterator[str]:
-    """Check that honest nodes exit only after a disk failure or a safety log wipe."""
+    """Check that honest nodes exit only for a legitimate reason.
+
+    The reasons are a disk failure, or that the simulation deleted the node's safety log
+    (its record of signed messages).
+    """
     for ended in history.ended:
         code = getattr(ended.error, "exit_code", None)
         is_right = code == 4 or (code == 3 and ended.host in wiped)

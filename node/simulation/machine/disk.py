@@ -1,11 +1,12 @@
 """A simulated disk on which a power cut may lose or tear unsynced writes.
 
 `Disk` implements `node.storage.files.Files` for one host. Written bytes stay in the
-page cache until `sync`. A power cut keeps the synced content and a prefix of the later
-writes. The last write may be torn at any byte, or at a sector boundary with zeros for
-the rest. Killing the process loses nothing. Every sync and every block store `commit`
-is a numbered durable write, and `cut_at` cuts the power before, during or after one of
-them.
+page cache until `sync`. A power cut keeps the synced content and a random number of the
+later writes, in order. The last surviving write may be torn: cut off at any byte, or
+filled with zeros from a sector boundary on. Killing the process loses nothing.
+
+Each `sync` and each block store `commit` counts as one durable write. Setting `cut_at`
+cuts the power before, during or after the durable write with a given number.
 """
 
 import errno
@@ -67,18 +68,23 @@ class Disk:
         self._next = 3
         self.is_full = False
         self.failing_syncs = 0
-        """Number of upcoming durable writes that fail with an error."""
+        """Number of upcoming fsyncs or block store commits that will fail with an
+        error.
+        """
         self.writes = 0
-        """Number of durable writes so far."""
+        """Number of fsyncs and block store commits so far."""
         self.cut_at: tuple[int, Moment] | None = None
         self.is_cut = False
         self.on_cut: Callable[[], None] = _nothing
-        """Called when the power is cut at `cut_at`."""
+        """A callback that runs when the power cut scheduled by `cut_at` happens."""
 
     # --- durable writes ---
 
     def commit(self, apply: Callable[[], None]) -> None:
-        """Run `apply` as an atomic block store transaction, durable on return."""
+        """Run `apply` as one atomic database transaction of the block store.
+
+        The transaction is durable when this method returns.
+        """
         self._check()
         if self.is_full:
             raise DiskFull("no room on the simulated disk")
@@ -146,7 +152,10 @@ class Disk:
         return self._next
 
     def pwrite(self, file: int, data: bytes | memoryview, at: int) -> int:
-        """Write all of `data` at offset `at`. A full disk writes a part and raises."""
+        """Write all of `data` at offset `at`.
+
+        If the disk is full, write only part of the data and raise OSError.
+        """
         self._check()
         raw = bytes(data)
         if self.is_full:
@@ -202,7 +211,10 @@ class Disk:
         self._names[name] = self._durable_names[name] = inode
 
     def crash(self, is_power_cut: bool) -> None:
-        """Fail all further access, and tear the unsynced writes on a power cut."""
+        """Simulate a crash: further writes raise PowerLost until `restart` is called.
+
+        In a power cut, unsynced writes may also be lost or only partly written.
+        """
         self._open.clear()
         self.is_cut = True
         if is_power_cut:
@@ -230,7 +242,9 @@ class Disk:
         inode.unsynced = []
 
     def _torn(self, at: int, data: bytes) -> bytes:
-        """Return a torn write: a prefix, or whole sectors followed by zeros."""
+        """Return what remains of `data` after an interrupted write: either a prefix, or
+        some whole sectors followed by zeros.
+        """
         length = self._random.randrange(len(data) + 1)
         if self._random.random() < 0.7:
             return data[:length]
@@ -261,11 +275,12 @@ MAX_LOST_LOOKUPS = 4
 
 
 class SimulatedBlockStore(MemoryBlockStore):
-    """A block store that models SQLite, which cannot run on a simulated disk.
+    """An in-memory model of the SQLite block store, which cannot use a simulated disk.
 
-    Transactions are atomic, and durable on return. The transaction index is weaker: it
-    is staged in memory until `flush`, and a power cut may lose its latest entries. The
-    store survives its host's crashes; `crash` removes the data that was not durable.
+    Each write is atomic, and durable when it returns. The exception is the index from
+    transaction hash to block: it is buffered in memory until `flush`, and a power cut
+    may lose its latest entries even after that. This object survives its host's
+    crashes, and `crash` removes the data that was not durable.
     """
 
     def __init__(self, identity: bytes, disk: Disk, random: Random) -> None:
@@ -292,21 +307,26 @@ class SimulatedBlockStore(MemoryBlockStore):
         self._disk.commit(lambda: put(self, height, digest, block))
 
     def put_evidence(self, evidence: Evidence) -> None:
-        """Durably store evidence, ignoring duplicates."""
+        """Durably store evidence of a validator's equivocation, ignoring duplicates."""
         put = MemoryBlockStore.put_evidence
         self._disk.commit(lambda: put(self, evidence))
 
     def stage(self, final: FinalBlock) -> None:
-        """Index a block's transactions in memory; a crash before `flush` loses them."""
+        """Add a block's transactions to the in-memory buffer of the transaction index.
+
+        The entries are lost if the host crashes before `flush`.
+        """
         super().stage(final)
         self._staged[final.header.number] = final
 
     def flush(self) -> None:
-        """Durably write the staged index entries."""
+        """Write the buffered entries of the transaction index to disk."""
         self._disk.commit(self._write_lookups)
 
     def staged_blocks(self) -> int:
-        """Return the number of blocks whose index entries are not written yet."""
+        """Return the number of blocks whose transaction index entries are still
+        buffered.
+        """
         return len(self._staged)
 
     def indexed_height(self) -> int:
@@ -321,7 +341,10 @@ class SimulatedBlockStore(MemoryBlockStore):
         self._staged, self._written = dict(other._staged), other._written
 
     def crash(self, is_power_cut: bool) -> None:
-        """Drop the staged index entries. A power cut may also drop recent ones."""
+        """Discard the buffered entries of the transaction index.
+
+        A power cut may also discard the entries that were written most recently.
+        """
         self._staged.clear()
         if is_power_cut:
             lost = self._random.randrange(MAX_LOST_LOOKUPS)

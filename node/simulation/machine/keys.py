@@ -15,7 +15,9 @@ SECRET = b"simulated signatures"
 
 
 def address_of(name: str) -> Address:
-    """Return a host's validator address, which its twin shares."""
+    """Return a host's validator address. Hosts "A" and "A2" share one key, so they have
+    the same address.
+    """
     return Address(bytes([0xA0 + NAMES.index(name[0])]) * 20)
 
 
@@ -27,7 +29,8 @@ def name_of(address: Address) -> str:
     return NAMED.get(address, "?")
 
 
-@lru_cache(maxsize=1024)  # Every other host checks the same signature.
+# Cached, because every receiving host verifies the same signature.
+@lru_cache(maxsize=1024)
 def _seal(address: Address, digest: Hash32) -> bytes:
     return blake2b(address + digest, key=SECRET, digest_size=44).digest()
 

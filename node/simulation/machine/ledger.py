@@ -1,19 +1,25 @@
-"""A fast simulated executor: accounts with nonces and balances, and a validator set.
+r"""A fast simulated executor: accounts with nonces and balances, and a validator set.
 
 It implements `node.execution.executor.Executor` without an EVM, so that a simulation
 covers hundreds of virtual seconds per real second. It keeps the properties that the
-node relies on: a forged block fails the root checks, blocks execute on the parent's
-committed state, at most MAX_PENDING_BLOCKS are uncommitted, and after a crash the state
-may be older than the block log. The hosts of a simulation may share a cache of results
-(`Executions`), since the same block on the same state always gives the same result.
+node relies on:
+
+- A forged block fails the checks of the header's root hashes.
+- A block executes on the committed state of its parent.
+- At most MAX_PENDING_BLOCKS executed blocks are uncommitted.
+- After a crash, the state may be older than the latest stored block.
+
+The hosts of a simulation may share a cache of results (`Executions`), since the same
+block on the same state always gives the same result.
 
 A transaction has this layout:
 
-    b"\\x02" | sender (20) | nonce (8) | kind (1) | argument (20) | amount (8)
+    b"\x02" | sender (20) | nonce (8) | kind (1) | argument (20) | amount (8)
 
-PAY transfers the amount. JOIN and LEAVE add or remove one validator, at most once per
-block and never below the genesis's `min_validators`. CHANGE switches to one of
-SETTINGS after NOTICE blocks. Transactions are unsigned, because no client forges any.
+There are four kinds. PAY transfers the amount. JOIN and LEAVE add or remove one
+validator, at most once per block and never below the genesis's `min_validators`. CHANGE
+switches the chain to one of SETTINGS after NOTICE blocks. Transactions are unsigned,
+because no simulated client forges any.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -55,21 +61,24 @@ SETTINGS = (
     (1_000, 200, 2_000, 5_000_000),
     (1_000, 100, 2_000, 30_000_000),
 )
-"""The settings that a CHANGE can select: the round timeout, minimum block interval and
-empty block period in ms, and the gas limit. No timeout exceeds its genesis value, so
-the bound on recovery time still holds.
+"""The chain settings that a CHANGE transaction can select. Each row holds the round
+timeout, minimum block interval and empty block period in ms, then the gas limit. No
+timeout exceeds its genesis value, so the simulation's recovery deadline stays valid.
 """
 
 
 def argument_of(number: int) -> Address:
-    """Return the CHANGE argument that selects SETTINGS[number]."""
+    """Return the argument with which a CHANGE transaction selects SETTINGS[number]."""
     return Address(bytes([number]) * 20)
 
 
 def scheduled(
     changes: tuple[Change, ...], argument: Address, number: int
 ) -> tuple[Change, ...]:
-    """Schedule a CHANGE from block `number`, replacing any pending change."""
+    """Return `changes` plus the settings change requested in block `number`.
+
+    The new change replaces any change that has not taken effect yet.
+    """
     settings = SETTINGS[argument[0] % len(SETTINGS)]
     change = Change(*settings, fork=Hardfork.PRAGUE, height=number + NOTICE)
     return (*(known for known in changes if known.height <= number), change)
@@ -88,7 +97,9 @@ def gas_limit_at(height: int, changes: tuple[Change, ...], first: int) -> int:
 
 
 class View:
-    """The subset of `node.execution.executor.StateView` that the driver uses."""
+    """Read access to the simulated state. It implements the part of
+    `node.execution.executor.StateView` that a running node uses.
+    """
 
     def __init__(
         self,
@@ -103,11 +114,15 @@ class View:
         return [self._accounts.get(account, (0, 0)) for account in accounts]
 
     def code(self, account: Address) -> bytes:
-        """Return an account's code. Only the settings contract has any."""
+        """Return an account's code. Only the system contract that stores changes to the
+        chain's settings has code.
+        """
         return changes_code() if account == CHANGES_CONTRACT else b""
 
     def slot(self, account: Address, slot: int) -> int:
-        """Return a storage slot. Only the settings contract has storage."""
+        """Return a storage slot's value. Only the system contract that stores changes
+        to the chain's settings has storage.
+        """
         if account != CHANGES_CONTRACT:
             return 0
         return [len(self._changes), *(change.word for change in self._changes)][slot]
@@ -120,7 +135,9 @@ FEE_WEI = 10**12
 KEPT_STATES = 8
 KEPT_EXECUTIONS = 64
 PRICES = 8
-"""Number of distinct priority fees. A transaction's is 1 + amount % PRICES wei."""
+"""Number of distinct priority fees. A simulated transaction's priority fee is derived
+from the amount it transfers: 1 + amount % PRICES wei.
+"""
 
 Accounts = dict[Address, tuple[int, int]]
 
@@ -128,7 +145,7 @@ Accounts = dict[Address, tuple[int, int]]
 def transaction(
     sender: Address, nonce: int, kind: int, argument: Address, amount: int = 0
 ) -> bytes:
-    """Return an encoded ledger transaction."""
+    """Encode a transaction in the simulation's simplified format."""
     head = b"\x02" + sender + nonce.to_bytes(8, "big") + bytes([kind])
     return head + argument + amount.to_bytes(8, "big")
 
@@ -160,7 +177,7 @@ class Applied(NamedTuple):
 
 @dataclass(slots=True)
 class StateDisk:
-    """The flushed states, which survive a crash as a real executor's files do."""
+    """The account states flushed to the simulated disk, which survive a crash."""
 
     states: list[State] = field(default_factory=list)
 
@@ -182,7 +199,10 @@ class Executions:
     _found: dict[bytes, Execution] = field(default_factory=dict)
 
     def get(self, block: bytes) -> Execution | None:
-        """Return the cached result for a block; it holds only on its `parent` state."""
+        """Return the cached result of executing `block`, or None.
+
+        The result is valid only if the caller's parent state equals its `parent` field.
+        """
         return self._found.get(block)
 
     def keep(self, block: bytes, execution: Execution) -> None:
@@ -193,7 +213,7 @@ class Executions:
 
 
 class Ledger:
-    """The executor of one node."""
+    """One node's simulated transaction executor, which replaces the EVM."""
 
     name = "ledger"
     newest_fork = NEWEST_FORK
@@ -201,7 +221,10 @@ class Ledger:
     def __init__(
         self, genesis: Genesis, disk: StateDisk, shared: Executions | None = None
     ) -> None:
-        """Resume from the flushed state. `shared` caches other hosts' results."""
+        """Resume from the state last flushed to `disk`.
+
+        `shared` is a cache of block results that all hosts of a simulation can use.
+        """
         self._shared = Executions() if shared is None else shared
         self._minimum = genesis.consensus.min_validators
         self._gas_limit = genesis.consensus.gas_limit
@@ -305,7 +328,7 @@ class Ledger:
         self._disk.states = list(self._states.values())
 
     def close(self) -> None:
-        """Do nothing; the ledger holds no resources."""
+        """Do nothing; this executor holds no resources."""
 
     def _parent(self, digest: Hash32) -> State:
         state = self._states.get(digest)
@@ -364,7 +387,9 @@ def _first(genesis: Genesis) -> State:
 
 
 def _bloom(raws: Sequence[bytes]) -> bytes:
-    """Return the logs bloom. A CHANGE counts as a log of the settings contract."""
+    """Return a block's logs bloom. A transaction that changes the chain's settings
+    counts as a log from the contract CHANGES_CONTRACT.
+    """
     is_marked = any(_content(raw)[0] == CHANGE for raw in raws)
     return (bits_of(CHANGES_CONTRACT) if is_marked else 0).to_bytes(256, "big")
 

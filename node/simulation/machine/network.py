@@ -34,7 +34,9 @@ MIN_DELAY_S, SPREAD_S = 0.002, 0.028
 NEAR_SPREAD_S = 0.008
 """Maximum random jitter of a message's delay on a local network."""
 REMEMBERED = 256
-"""Size of the encoding and decoding caches, which help because messages are resent."""
+"""Maximum number of entries in the message encoding and decoding caches. Caching helps
+because the same message is often sent several times.
+"""
 
 
 class Corruption(Protocol):
@@ -54,7 +56,7 @@ class Witness(Protocol):
 
 
 class Wire:
-    """All links, and their current faults."""
+    """The simulated network: the links between all hosts, and their current faults."""
 
     def __init__(
         self,
@@ -69,13 +71,17 @@ class Wire:
         self._history = history
         self._last_s: dict[tuple[str, str], float] = {}
         self._encoded: dict[int, tuple[Message, bytes]] = {}
-        """Encodings by object id, since a retransmission reuses the message object."""
+        """A cache of encoded messages, keyed by `id(message)`. A retransmission reuses
+        the same message object, so it hits the cache.
+        """
         self._decoded: dict[bytes, WireMessage] = {}
         self.ports: dict[str, Port] = {}
         self.loss = 0.0
         self.repeat = 0.0
         self.muted: dict[int, list[float]] = {}
-        """Loss rates by consensus message code, one for each active fault."""
+        """Maps a consensus message type to the probabilities of dropping it, one for
+        each active fault that targets that type.
+        """
         self.shuffled = 0
         """Number of active faults that reorder messages."""
         self.slow_s = 0.0
@@ -90,7 +96,9 @@ class Wire:
         self.severed: dict[tuple[str, str], int] = {}
         """Number of active faults that break the connection, per directed link."""
         self.addresses: Addresses | None = None
-        """The model of host addresses; None if every host can reach every other."""
+        """Tracks the hosts' IP addresses in simulations where they change. If it is
+        None, every host can reach every other.
+        """
 
     def join(self, port: "Port") -> None:
         """Connect a host that has just started to all reachable hosts."""
@@ -105,7 +113,7 @@ class Wire:
             other.forget(port)
 
     def connect(self, one: "Port", other: "Port") -> None:
-        """Connect two ports, unless their link is severed or they share a key."""
+        """Connect two hosts, unless a fault blocks their link or they share a key."""
         if one.address == other.address or self.severed.get((one.name, other.name)):
             return
         if other.name not in one.links and self._find(one, other):
@@ -144,7 +152,9 @@ class Wire:
                 self.connect(other, one)
 
     def lost_links(self, names: Iterable[str]) -> list[str]:
-        """Return the pairs of these hosts that have not reconnected after a move."""
+        """Return the pairs of these hosts that have not reconnected after an IP address
+        change.
+        """
         if self.addresses is None:
             return []
         ports = [self.ports[name] for name in names if name in self.ports]
@@ -164,7 +174,7 @@ class Wire:
             far.forget(near)
 
     def mend(self, one: str, other: str) -> None:
-        """Undo one `sever`."""
+        """Undo one `sever` call, and reconnect the hosts unless still severed."""
         for link in ((one, other), (other, one)):
             self.severed[link] -= 1
         near, far = self.ports.get(one), self.ports.get(other)
@@ -180,7 +190,9 @@ class Wire:
         self.spread_s, self.round_trip_ms = NEAR_SPREAD_S, round(2_000 * MIN_DELAY_S)
 
     def mute(self, code: int, loss: float, begins: bool) -> None:
-        """Start or stop dropping a fraction `loss` of the messages of one type."""
+        """Start or stop dropping consensus messages of the type `code`, each with the
+        probability `loss`.
+        """
         losses = self.muted.setdefault(code, [])
         if begins:
             losses.append(loss)
@@ -192,7 +204,10 @@ class Wire:
         self._loop.call_soon(port.on_broken, gone, context=port.context)
 
     def vanish(self, source: str, target: str, more: int) -> None:
-        """Start (+1) or stop (-1) dropping all messages from `source` to `target`."""
+        """Start or stop silently dropping all messages from `source` to `target`.
+
+        The argument `more` is +1 to start and -1 to stop.
+        """
         link = (source, target)
         self.vanishing[link] = self.vanishing.get(link, 0) + more
 
@@ -251,7 +266,10 @@ class Wire:
         return self.loss
 
     def passed(self, source: str, message: WireMessage) -> WireMessage | None:
-        """Return the message after a codec round trip, or None if it is rejected."""
+        """Encode and decode a consensus message, as a real network would.
+
+        Return None if decoding rejects it. Other messages are returned unchanged.
+        """
         if not isinstance(message, CONSENSUS):
             return message
         raw = self._bytes_of(message)
@@ -271,7 +289,9 @@ class Wire:
 
     def _bytes_of(self, message: Message) -> bytes:
         known = self._encoded.get(id(message))
-        if known is not None:  # The cache holds the object, so its id is not reused.
+        # The id cannot belong to another object, because the cache keeps the message
+        # alive.
+        if known is not None:
             return known[1]
         if len(self._encoded) >= REMEMBERED:
             del self._encoded[next(iter(self._encoded))]
@@ -298,7 +318,9 @@ class Port:
     ) -> None:
         self.name = name
         self.context = context
-        """The host process's context, in which incoming messages are handled."""
+        """The contextvars context that identifies this host to the event loop. Incoming
+        messages are handled in it.
+        """
         self.arrive = partial(context.run, self.deliver)  # type: ignore[call-arg]
         self.address = address_of(name)
         self.links: dict[str, Port] = {}
@@ -349,7 +371,7 @@ class Port:
         names = "".join(name_of(validator) for validator in validators)
         self._history.note(self.name, f"validators {names}")
 
-    # --- called by the Wire ---
+    # --- called by the simulated network (Wire) ---
 
     def deliver(self, source: "Port", message: WireMessage) -> None:
         """Deliver the message if both ends are still connected."""
@@ -377,7 +399,7 @@ class Port:
             self.inbox.on_disconnected(peer)
 
     def emit_raw(self, targets: list["Port"], message: WireMessage) -> None:
-        """Pass a message through the codec and put it on the wire."""
+        """Encode and decode a message, then send it to `targets` if it is valid."""
         passed = self._wire.passed(self.name, message)
         if passed is not None:
             self._wire.carry(self, targets, passed)
@@ -395,15 +417,15 @@ PORT = 30301
 
 
 class Addresses:
-    """Models which hosts can dial each other, for plans in which hosts move.
+    """Models which hosts can connect to each other when IP addresses change.
 
-    A host dials the addresses in its static peer list, which never changes, and in its
-    address book. Some hosts are listed by a host name that follows them when they move;
-    the rest are listed by their initial IP address.
+    A host tries the addresses in its static peer list, which never changes, and those
+    that it has learned from peers. In the static list, some hosts have a DNS name,
+    which stays valid after an address change. The others have their initial IP address.
     """
 
     def __init__(self, named: tuple[str, ...]) -> None:
-        """List the hosts in `named` by host name, and all others by IP address."""
+        """`named` lists the hosts that have a DNS name in the static peer lists."""
         self._named = named
         self._moves: dict[str, int] = {}
 
@@ -421,7 +443,7 @@ class Addresses:
         return _ip(name, self._moves.get(name, 0))
 
     def finds(self, one: "Port", other: "Port") -> bool:
-        """Return whether `one` knows an endpoint at which `other` is reachable."""
+        """Return whether the host `one` knows a current address of the host `other`."""
         record = one.book.get(other.address, RecordKind.PEERS)
         said = record.endpoints if record else ()
         here = {f"{self.ip(other.name)}:{PORT}"}
@@ -430,7 +452,7 @@ class Addresses:
         return not here.isdisjoint((self.listed(other.name), *said))
 
     def info(self, one: "Port", other: "Port") -> PeerInfo:
-        """Return the PeerInfo that `one` has for its connection to `other`."""
+        """Return how the host `one` sees its connection to the host `other`."""
         ip, is_inbound = self.ip(other.name), other.name not in one.dialled
         endpoint = ip if is_inbound else f"{ip}:{PORT}"
         return PeerInfo(other.address, endpoint, is_inbound, 0, RECORDS_SINCE)

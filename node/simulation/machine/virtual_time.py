@@ -54,7 +54,9 @@ class VirtualLoop(base_events.BaseEventLoop):
     """
 
     get_debug = bool
-    """Returns False without a Python-level call, because every new future calls it."""
+    """Calling `bool()` returns False faster than a Python method would. asyncio calls
+    `get_debug` for every new future.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -65,7 +67,8 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._held: dict[str, list[partial[object]]] = {}
         """The callbacks that are held back for each paused process."""
         self.set_debug(False)
-        # These methods are hot, so they are replaced by C-level equivalents.
+        # These methods are called very often, so replace them with `partial` objects,
+        # which run in C.
         self.create_future = partial(asyncio.Future, loop=self)  # type: ignore[method-assign]
         self.create_task = partial(asyncio.Task, loop=self)  # type: ignore[method-assign]
         self.time = partial(attrgetter("_now_s"), self)  # type: ignore[method-assign]
@@ -126,9 +129,10 @@ class VirtualLoop(base_events.BaseEventLoop):
         return timer  # type: ignore[return-value]
 
     def ring(self, when: float, call: partial[object]) -> None:
-        """Schedule a call that cannot be cancelled, more cheaply than `call_at`.
+        """Schedule `call` at the time `when`. This is faster than `call_at`, but the
+        call cannot be cancelled.
 
-        `call` must be a partial of `Context.run` with the function and its arguments.
+        `call` must have the form `partial(context.run, function, *arguments)`.
         """
         heapq.heappush(self._timers, (when, self._next_timer(), call))
 
@@ -155,7 +159,8 @@ class VirtualLoop(base_events.BaseEventLoop):
                     call()
                 except (SystemExit, KeyboardInterrupt):
                     raise
-                # As asyncio does; this includes PowerLost.
+                # Catch everything else, as asyncio does, including the simulated
+                # PowerLost.
                 except BaseException as error:
                     self.failures.append(f"{call!r}: {error!r}")
 
@@ -171,7 +176,9 @@ class VirtualLoop(base_events.BaseEventLoop):
 
 
 class NodeClock:
-    """The `node.driver.ports.Clock` of one host. A `rate` of 1.01 runs 1 % fast."""
+    """One host's clock (`node.driver.ports.Clock`). With a `rate` of 1.01, the clock
+    runs 1 % fast.
+    """
 
     def __init__(self, loop: VirtualLoop, rate: float = 1.0, ahead_s: int = 0) -> None:
         self._loop = loop
@@ -191,8 +198,8 @@ class NodeClock:
 class Lane:
     """A simulated worker thread (`node.driver.ports.Offload`).
 
-    Jobs run one at a time. Each waits for its simulated latency and then runs
-    instantly. After `cut`, which models a crash, no more jobs run.
+    Jobs run one at a time. Each job waits for a simulated latency and then runs
+    instantly. When the host crashes, `cut` is called and no more jobs run.
     """
 
     def __init__(self, loop: VirtualLoop, latency_s: Callable[[], float]) -> None:
