@@ -73,7 +73,7 @@ NUMBERS = {
 
 
 class Recent(OrderedDict[K, V]):
-    """A cache of the KEPT most recently added values."""
+    """A cache that holds only the most recently added entries, at most KEPT of them."""
 
     def keep(self, key: K, value: V) -> V:
         """Store and return `value`, evicting the oldest entry at the limit."""
@@ -94,13 +94,15 @@ class ProvenChain:
         self.nodes = nodes
         self.head = genesis.header
         self.unaccepted = ""
-        """The error message if the nodes follow a continuation of the chain that the
-        user has not accepted; empty otherwise.
+        """An error message if the nodes follow a chain that was restarted without a
+        quorum's signatures, and the user has not accepted that restart. Otherwise "".
         """
         self._turn = threading.Lock()
         self._domain = SigningDomain(genesis.chain_id, genesis.digest)
         self._spans: list[tuple[int, ValidatorSet]] = [(0, genesis.validators)]
-        """Pairs of a height and the validator set that signs the blocks above it."""
+        """The history of the validator set, as (height, validators) pairs. Each set
+        signs the blocks above its height, until the next pair takes over.
+        """
         self.headers = Recent[int, Header]({0: genesis.header})
         self.numbers = Recent[Hash32, int]({genesis.digest: 0})
         self.blocks = Recent[int, Block]({0: Block(genesis.header, ())})
@@ -108,9 +110,10 @@ class ProvenChain:
         self.certificates = Recent[int, bytes]()
 
     def follow(self) -> bool:
-        """Verify the latest block that any node offers; return whether it is new.
+        """Ask all nodes for their latest block, and verify the highest one that has a
+        valid proof. Return whether the head advanced.
 
-        All nodes are asked, so one that is stalled or withholds blocks causes no delay.
+        Asking all nodes prevents a stalled or dishonest node from hiding new blocks.
         """
         before = self.head.number
         questions: list[Question] = [("eth_blockNumber", [])]
@@ -118,12 +121,13 @@ class ProvenChain:
         unaccepted = ""
         for number in sorted(told - {0}, reverse=True):
             if number <= self.head.number:
-                unaccepted = ""  # Some node is on the verified chain.
+                # At least one node is still on the verified chain, so report no error.
+                unaccepted = ""
                 break
             try:
                 self.header(number)
                 unaccepted = ""
-            except RemoteFailed as error:  # No node can prove this height.
+            except RemoteFailed as error:  # No node has a valid proof for this height.
                 if isinstance(error.__cause__, NotAccepted):
                     unaccepted = str(error)
         if unaccepted not in ("", self.unaccepted):
@@ -151,12 +155,15 @@ class ProvenChain:
         self.numbers.keep(header.digest, number)
         with self._turn:
             if number > self.head.number:
-                # A client that has seen a receipt must read the state after it.
+                # Advance the head immediately. A client that has seen a receipt from
+                # this block must not read an older state afterwards.
                 self.head = header
         return self.headers.keep(number, header)
 
     def signers(self, number: int) -> ValidatorSet:
-        """Return the validator set last known for height `number`. Does not block."""
+        """Return the validators that sign block `number`, according to the validator
+        set changes verified so far. This method does no network I/O.
+        """
         return [members for above, members in self._spans if above < max(1, number)][-1]
 
     def _certified(self, number: int, ask: Ask) -> tuple[Header, CommitCertificate]:
@@ -232,9 +239,9 @@ class ProvenChain:
         return self.certificates[number]
 
     def read_ahead(self, numbers: Sequence[int]) -> None:
-        """Prefetch blocks and receipts in two round trips, for sequential readers.
+        """Prefetch the given blocks and their receipts in two round trips.
 
-        Raises RemoteFailed.
+        This speeds up clients that read consecutive blocks. Raises RemoteFailed.
         """
         for block, receipts in self.nodes.first(partial(self._read_all, numbers)):
             self.blocks.keep(block.header.number, block)
@@ -262,9 +269,10 @@ class ProvenChain:
         ]
 
     def place_of(self, transaction: Hash32) -> tuple[int, int] | None:
-        """Return a transaction's verified block number and index, or None.
+        """Return a transaction's verified block number and index in that block.
 
-        Absence cannot be proven, so None means that no node could prove inclusion.
+        Return None if no node can prove that the transaction is in a block. That does
+        not prove that it is in none.
         """
         question: Question = ("eth_getTransactionReceipt", ["0x" + transaction.hex()])
         for found in self.nodes.each([question]):

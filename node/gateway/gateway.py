@@ -72,24 +72,26 @@ T = TypeVar("T")
 PERIOD_S = 0.5
 THREADS = 16
 STATES = 8
-"""Maximum number of cached block states. The oldest is evicted first."""
+"""Maximum number of blocks whose state is cached. The oldest is evicted first."""
 KNOWN_ALREADY = "already known"
 READ_AHEAD_BLOCKS = 32
 """Number of blocks to prefetch for a client that reads blocks in sequence."""
 MAX_HEAD_BACKLOG = 64
-"""Maximum backlog of blocks sent to subscribers after a pause; older ones are skipped.
+"""If the gateway falls behind, subscribers are notified of only about this many of the
+latest blocks. Older blocks are skipped.
 """
 EMPTY_CODE_HASH = keccak256(b"")
 READS = ("balance", "nonce", "code", "slot", "accounts")
-"""The StateView methods whose results do not depend on the fork."""
+"""The StateView methods that only read accounts, so the hard fork does not affect them.
+"""
 
 
 class Gateway:
     """A running gateway; create it with `open` on its event loop.
 
-    It verifies what it returns, so it reports no peers, no evidence and an empty
-    transaction pool, and its `qbft_status` has only the height of the latest verified
-    block.
+    The gateway omits data that it cannot verify. It reports no peers, no evidence of
+    validator misbehaviour and an empty transaction pool. Its `qbft_status` has only the
+    height of the latest verified block.
     """
 
     def __init__(self, proven: ProvenChain, config: RpcConfig) -> None:
@@ -102,7 +104,9 @@ class Gateway:
             {
                 name: partial(self._answer, handler)
                 for name, handler in handlers.items()
-                if name != "eth_sendRawTransaction"  # Its result needs no proof.
+                # This method returns only a transaction hash, which needs no
+                # verification.
+                if name != "eth_sendRawTransaction"
             }
         )
         self._following = asyncio.create_task(self._chain.follow(PERIOD_S))
@@ -164,12 +168,12 @@ class GatewayChain(Chain):
         genesis = proven.genesis
         self._by_fork = {genesis.consensus.rules.fork: genesis}
         self._decided: tuple[int, tuple[Change, ...]] = (0, ())
-        """The block number at which the cached settings changes expire, and those
-        changes.
+        """A cache of the chain's scheduled settings changes, as (block number at which
+        the cache expires, changes).
         """
         self._executor = self.open_executor(genesis.header, genesis.consensus)
         self._pool = TxPool(PoolLimits(), zero_base_fee=genesis.consensus.zero_base_fee)
-        """Always empty, because other nodes' pending transactions cannot be proven."""
+        """This pool stays empty, because pending transactions cannot be verified."""
         self._threads = ThreadPoolExecutor(THREADS, "gateway")
         self._states: dict[Hash32, ProvenState] = {}
 
@@ -202,7 +206,9 @@ class GatewayChain(Chain):
             await self.blocking(self._proven.follow)
             newest = self._proven.head.number
             first = max(told + 1, newest - MAX_HEAD_BACKLOG)
-            with suppress(RemoteFailed):  # The rest is published when a node responds.
+            # If no node responds, the remaining blocks are published after a later
+            # poll.
+            with suppress(RemoteFailed):
                 for number in range(first, newest + 1):
                     whole = await self.blocking(partial(self._whole, number))
                     self.heads.publish(whole)
@@ -236,24 +242,27 @@ class GatewayChain(Chain):
 
     @property
     def rules(self) -> HeaderRules:
-        """The header rules, with the head's gas limit in case a vote changed it."""
+        """The rules for block headers. The gas limit is taken from the latest block,
+        because the validators may have voted to change it.
+        """
         rules = self._proven.genesis.consensus.header_rules
         return replace(rules, gas_limit=self.head.gas_limit)
 
     @property
     def forks(self) -> Sequence[ForkAt]:
-        """The fork schedule, including the forks that the validators voted for."""
+        """The hard fork schedule, including upgrades that validators voted for."""
         changes = read_changes(self.state_after(self.head))
         return Schedule(self._proven.genesis.consensus, changes).forks
 
     def settings_at(
         self, state: StateView, number: int, height: int
     ) -> ConsensusConfig:
-        """Return the settings at `height`, given the state after block `number`.
+        """Return the consensus settings at `height`. `state` is the state after block
+        `number`, from which the scheduled changes are read.
 
-        A vote takes effect after NOTICE blocks at the earliest, so the schedule is
-        cached for that long unless a change is pending. Raises RemoteFailed if the
-        settings need a later release.
+        A voted change takes effect after NOTICE blocks at the earliest. So if no change
+        is pending, the schedule is cached for that many blocks. Raises RemoteFailed if
+        the settings need a later release of chandlery.
         """
         until, changes = self._decided
         if number >= until:
@@ -280,7 +289,8 @@ class GatewayChain(Chain):
         head, blocks = self.head.number, self._proven.blocks
         if number > head:
             return None
-        # The client reads sequentially, as a log search does.
+        # The previous block is cached but this one is not. The client is probably
+        # reading consecutive blocks, as in a log search, so prefetch the next ones.
         if number - 1 in blocks and number not in blocks:
             self._proven.read_ahead(
                 range(number, min(number + READ_AHEAD_BLOCKS, head + 1))
@@ -353,7 +363,9 @@ class GatewayChain(Chain):
         return None
 
     def dropped(self, transaction_hash: Hash32) -> Dropped | None:
-        """Return the first reason that a node reports; it cannot be verified."""
+        """Return why a transaction was dropped, according to the first node that gives
+        a reason. The reason cannot be verified.
+        """
         wanted = "0x" + transaction_hash.hex()
         question: Question = ("chandlery_getTransactionStatus", [wanted])
         for [found] in self._proven.nodes.each([question]):
@@ -363,15 +375,19 @@ class GatewayChain(Chain):
         return None
 
     async def pending(self) -> Pending:
-        """Return the latest block, because pending transactions cannot be proven."""
+        """Return the latest block in place of a pending block, because pending
+        transactions cannot be verified.
+        """
         head = await self.blocking(lambda: self._whole(self.head.number))
         return Pending(head, self.state_after(head.header))
 
     def next_nonce(self, sender: Address) -> int:
-        """Return the median of the nodes' pending nonces, or the proven one if higher.
+        """Return the sender's next nonce, including its pending transactions.
 
-        The median guards against an inflated nonce, which would leave a transaction
-        stuck. Every node has received the transactions that the gateway sent.
+        Pending transactions cannot be verified, so the median of the nodes' answers is
+        used. That stops a dishonest node from inflating the nonce, which would leave
+        the next transaction stuck. The result is never below the verified account
+        nonce.
         """
         question: Question = (
             "eth_getTransactionCount",
@@ -404,7 +420,9 @@ class ProvenState:
         self._first = proven.genesis.consensus
         self._origin = ProvenOrigin(proven, header)
         self._executors: dict[Hardfork, FetchingExecutor] = {}
-        """One executor per fork. There are two if the next block starts a fork."""
+        """The EVM executors for this state, by hard fork. A second executor is needed
+        if a new hard fork starts with the next block.
+        """
 
     def close(self) -> None:
         """Close the executors."""
@@ -420,7 +438,11 @@ class ProvenState:
         return executor.view(self._header.digest)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        """Run a call under the rules of its block, which defaults to the next one."""
+        """Forward a StateView method to the executor for the right hard fork.
+
+        A method that executes code uses the hard fork of its BlockEnv argument. Without
+        such an argument, it uses the hard fork of the next block.
+        """
         if name in READS:
             found: Callable[..., Any] = getattr(self._view(self._first), name)
             return found
@@ -440,7 +462,9 @@ class ProvenState:
         return self._origin.prove({account: slots})[account][0]
 
     def root(self, overrides: Mapping[Address, AccountOverride]) -> Hash32:
-        """Return the block's state root, or zero with overrides, as it is unknown."""
+        """Return the block's state root. With `overrides`, return the zero hash,
+        because the gateway lacks the full state needed to compute the root.
+        """
         return self._header.state_root if not overrides else ZERO_HASH
 
 
@@ -480,9 +504,8 @@ def _proven(root: Hash32, key: Hash32, proof: Iterable[bytes]) -> bytes:
 
 
 class ProvenOrigin:
-    """The upstream of a `FetchingExecutor` that verifies the state that it fetches.
-
-    Its methods block on network I/O.
+    """Fetches state from untrusted nodes for a `FetchingExecutor`, and verifies it with
+    Merkle proofs. Its methods block on network I/O.
     """
 
     def __init__(self, chain: ProvenChain, header: Header) -> None:
@@ -491,14 +514,17 @@ class ProvenOrigin:
         self.number = header.number
 
     def remembered(self) -> Known:
-        """Return an empty cache, since the gateway keeps no state between runs."""
+        """Return no cached state, because the gateway has no disk cache."""
         return Known()
 
     def close(self) -> None:
         """Do nothing; the gateway owns the connections to the nodes."""
 
     def ask(self, questions: Sequence[Question]) -> list[Any]:
-        """Return unverified responses, used only as hints for prefetching state."""
+        """Send requests to a node and return the results without verifying them.
+
+        The results are used only to decide which state to prefetch.
+        """
         return self._chain.nodes.ask(questions, list)
 
     def fetch(self, missing: Missing) -> Known:

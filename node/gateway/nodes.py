@@ -24,12 +24,14 @@ from chandlery.node.execution.dev import RemoteFailed
 
 T = TypeVar("T")
 Ask = Callable[[Sequence[Question]], list[Any]]
-"""A function that sends requests to one node and returns its non-null results."""
+"""A function that sends a batch of requests to one node and returns the results. It
+raises Absent if any result is null or an error.
+"""
 
 TIMEOUT_MS = 2_000
 BAD_RESPONSE_ERRORS = (ProofInvalid, RlpError, ValueError, LookupError, TypeError)
-"""The exceptions that indicate a false or malformed response. AttributeError is left
-out, because it indicates a bug here that must not be blamed on the node.
+"""The exceptions that indicate a false or malformed response from a node.
+AttributeError is not listed, because it would indicate a bug in the gateway.
 """
 
 log = logging.getLogger("chandlery.gateway")
@@ -54,10 +56,11 @@ class Nodes:
             client.close()
 
     def first(self, prove: Callable[[Ask], T]) -> T:
-        """Run `prove` against each node in turn, and return its first success.
+        """Call `prove` for each node in turn, and return the first successful result.
 
-        Raises RemoteFailed. Its cause is NotAccepted if a node follows a chain that was
-        continued without a quorum.
+        `prove` fetches data from one node and raises if the data is invalid. If no node
+        succeeds, this raises RemoteFailed. That exception's cause is NotAccepted if a
+        node follows a chain that was restarted without a quorum's signatures.
         """
         reason = "no node gives an answer that can be verified"
         unaccepted = None
@@ -77,14 +80,19 @@ class Nodes:
         raise RemoteFailed(str(unaccepted or reason)) from unaccepted
 
     def ask(self, questions: Sequence[Question], check: Callable[[list[Any]], T]) -> T:
-        """Like `first`, for a proof that needs only one batch of requests."""
+        """Send `questions` to each node in turn, until `check` accepts a node's
+        results.
+
+        Return the value of `check`. Raises RemoteFailed if no node succeeds.
+        """
         return self.first(lambda ask: check(ask(questions)))
 
     def each(self, questions: Sequence[Question]) -> Iterator[list[Any]]:
-        """Yield each node's results, including Failures, in order of arrival.
+        """Send requests to all nodes, and yield each node's results as they arrive.
 
-        A node that did not respond last time is asked but not waited for, so a paused
-        node delays only one request.
+        The results may include Failure objects. This method does not wait for a node
+        that failed to respond last time, so an unresponsive node causes a delay only
+        once.
         """
         asked = {client.begin(questions): client for client in tuple(self._order)}
         for future, client in asked.items():
