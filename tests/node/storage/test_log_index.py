@@ -33,7 +33,8 @@ def receipt(chance: random.Random, height: int) -> bytes:
     ]
     logs.append(Log(SHOP, (EVENT, height.to_bytes(32)), b""))
     kind, gas = chance.choice((0, 2)), chance.choice((1, 21_000, 10**9))
-    return encode_receipt(Receipt(kind, chance.random() < 0.9, gas, bytes(256), logs))
+    succeeded = chance.random() < 0.9
+    return encode_receipt(Receipt(kind, succeeded, gas, bytes(256), tuple(logs)))
 
 
 @pytest.fixture
