@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 
 
 def add_trust(parser: argparse.ArgumentParser) -> None:
-    """Add `--trust` and `--continued`, the root of trust for verifying proofs."""
+    """Add `--trust` and `--continued`, which tell a command which genesis file and
+    which recoveries from a lost quorum to trust when it verifies proofs.
+    """
     parser.add_argument(
         "--trust",
         type=Path,
@@ -34,9 +36,11 @@ def add_trust(parser: argparse.ArgumentParser) -> None:
 
 
 def trusted(arguments: argparse.Namespace) -> "Genesis":
-    """Load the genesis named by `--trust`, with the records accepted by `--continued`.
+    """Load the genesis file named by `--trust`.
 
-    Raises CommandError, GenesisError or Unreadable.
+    The result also holds the hashes given with `--continued`. Each hash identifies a
+    trusted record with which the chain resumed after losing its quorum. Raises
+    CommandError, GenesisError or Unreadable.
     """
     from chandlery.common.documents import read_bytes
     from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis
@@ -48,9 +52,7 @@ def trusted(arguments: argparse.Namespace) -> "Genesis":
 
 
 def _record(text: str) -> "Hash32":
-    """Parse the hash of a continuation record, which may be split into groups of
-    digits.
-    """
+    """Parse a `--continued` value: a 32-byte hex hash, which may contain spaces."""
     from chandlery.node.primitives.types import Hash32
 
     digits = "".join(text.split()).lower().removeprefix("0x")
@@ -62,15 +64,16 @@ def _record(text: str) -> "Hash32":
 
 
 def account(text: str) -> "Address":
-    """Parse an address from a user. Raises CommandError if its form or checksum is
-    wrong.
+    """Parse an account address that a user typed. Raises CommandError if the address is
+    malformed or has a wrong checksum.
     """
     from chandlery.node.primitives.keccak import parse_address
 
     try:
         return parse_address(text)
     except ValueError as error:
-        # Longer input may be a private key, so the error does not repeat it.
+        # Text longer than an address may be a private key, so keep it out of the error
+        # message.
         said = f"'{text}'" if len(text) <= 42 else "the value"
         raise CommandError(f"{said} is not an address: {error}") from None
 
@@ -92,9 +95,10 @@ def given(arguments: argparse.Namespace, names: Iterable[str]) -> dict[str, Any]
 
 
 def changed(asked: Mapping[str, Any], there: Mapping[str, Any]) -> str | None:
-    """Return the first requested setting that differs from the existing one, or None.
+    """Return the name of the first setting whose value in `asked` differs from its
+    value in `there`, or None if all are equal.
 
-    An existing chain keeps its settings, so callers reject such an option rather than
-    ignore it.
+    The settings of an existing chain cannot be changed. Callers use this function to
+    reject a conflicting option instead of silently ignoring it.
     """
     return next((name for name in asked if asked[name] != there[name]), None)

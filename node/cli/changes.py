@@ -39,7 +39,9 @@ if TYPE_CHECKING:
 
 DEPLOYMENT_GAS = 2_000_000
 VOTE_GAS = 2_000_000
-"""The gas limit of a vote, which is enough to count the votes of 64 validators."""
+"""The gas limit of a vote transaction. It is enough for the contract to count the votes
+of 64 validators.
+"""
 NO_CHANGE = 0
 NO_VOTE = 2**256 - 1
 SETTINGS = {
@@ -157,8 +159,9 @@ def run_list(arguments: argparse.Namespace) -> int:
 
 
 def _print_releases(status: dict[str, Any], coming: dict[str, Any] | None) -> None:
-    """Print each validator's release, and whether it supports the scheduled change, or
-    any change if none is scheduled.
+    """Print a table of each validator's software release, and whether that release
+    supports the scheduled settings change. If no change is scheduled, the table shows
+    whether the release supports settings changes at all.
     """
     change = Change.of_json(coming or status["settings"])
     behind = left_behind(status, change)
@@ -235,7 +238,9 @@ def _vote(arguments: argparse.Namespace, change: Change, status: dict[str, Any])
         raise CommandError(str(error)) from None
     try:
         return _send(arguments, word, _shown(change.to_json(), status))
-    except RpcAnswerError:  # A busy chain may have advanced too far meanwhile.
+    # The chain may have advanced so far that the vote is too late. If so, report that
+    # instead.
+    except RpcAnswerError:
         head = _status(arguments.rpc)["head"]["height"]
         _check_notice(change.height, head, Exit.CHECK_FAILED)
         raise
@@ -262,8 +267,11 @@ def _send(arguments: argparse.Namespace, word: int, what: str) -> int:
 
 
 def _check_followers(change: Change, status: dict[str, Any]) -> None:
-    """Raise CommandError if a change would halt the chain, or is a hard fork that a
-    validator does not support. Warn if it would stop only a few validators.
+    """Check that the validators' software releases support a settings change.
+
+    Raises CommandError if too few validators for a quorum support the change, or if the
+    change is a hard fork that any validator does not support. Otherwise, only print a
+    warning about validators that would stop.
     """
     behind = left_behind(status, change)
     if not behind:
@@ -280,8 +288,8 @@ def _check_followers(change: Change, status: dict[str, Any]) -> None:
 
 
 def _check_machine(node: Path, change: Change, status: dict[str, Any]) -> None:
-    """Raise CommandError if the change allows more gas per round than this machine can
-    execute.
+    """Raise CommandError if the new settings raise the load on this machine so much
+    that it could not execute a full block within a consensus round.
     """
     now = status["settings"]
     if (
@@ -300,8 +308,11 @@ def _check_machine(node: Path, change: Change, status: dict[str, Any]) -> None:
 
 
 def machine_problem(change: Change, factor: int, speed: "Calibration") -> str:
-    """Return why a machine cannot execute a full block in half of the longest round, or
-    "" if it can. The longest round lasts `factor` round timeouts.
+    """Return an error message if this machine is too slow for the new settings, or ""
+    if it is fast enough.
+
+    The machine must execute a full block in half of the longest consensus round. That
+    round lasts `factor` times the round timeout.
     """
     most_s = change.round_timeout_ms * factor / 2_000
     needed_s = change.gas_limit / speed.gas_per_s
@@ -340,7 +351,9 @@ def _status(url: str) -> dict[str, Any]:
 
 
 def _votes_by_proposal(url: str) -> dict[int, list[str]]:
-    """Return the validators that voted for each proposal, keyed by its packed form."""
+    """Return the addresses of the validators that voted for each proposal. The keys are
+    the proposals, each encoded as a 256-bit integer.
+    """
     if not _is_deployed(url):
         return {}
     members = call(url, "qbft_getValidatorsByBlockNumber", "latest")
@@ -354,8 +367,8 @@ def _votes_by_proposal(url: str) -> dict[int, list[str]]:
 
 
 def _is_open(word: int, status: dict[str, Any]) -> bool:
-    """Return whether votes for a proposal can still have an effect. They cannot if its
-    height has passed or it is already scheduled.
+    """Return whether a proposal is still open for votes. A proposal is closed once it
+    has been accepted, or once the chain has reached the height at which it would apply.
     """
     coming = status["next_settings"]
     if word == NO_CHANGE:
@@ -387,15 +400,17 @@ def _when(text: str) -> str:
 
 
 def _height(text: str, head: int) -> int:
-    """Convert the value of `--at` to a height. Raises CommandError if too soon."""
+    """Convert the value of `--at` to a block height. Raises CommandError if that height
+    is too close to the newest block to leave time for voting.
+    """
     height = int(text) + (head if text.startswith("+") else 0)
     _check_notice(height, head, Exit.USAGE)
     return height
 
 
 def _check_notice(height: int, head: int, code: Exit) -> None:
-    """Raise CommandError if a vote in the next block would be too late for a change at
-    `height`.
+    """Raise CommandError if it is too late to vote for a change at block `height`. The
+    deciding vote must come at least `NOTICE` blocks before the change.
     """
     if height <= head + NOTICE:
         raise CommandError(

@@ -105,7 +105,7 @@ FORK_NUMBERS = {
         "the provider's rate limit, which paces retries",
     ),
 }
-"""The flag, metavar and help text of each numeric fork setting."""
+"""The flag, metavar and help text of each numeric option for forking another chain."""
 ALIASES = {
     "block": "--fork-block-number",
     "compute_units_per_second": "--cups",
@@ -119,8 +119,9 @@ HEADER = "--fork-header"
 TRANSACTION = "--fork-transaction-hash"
 TOKEN_BYTES = 24
 TOKEN_VARIABLE = "CHANDLERY_RPC_TOKEN"
-CHAIN_ID_MAX = 2**63 - 37  # EIP-2294 sets this limit.
-MAX_TRANSACTION_BYTES = 131_072  # Copied from the executor, which imports slowly.
+CHAIN_ID_MAX = 2**63 - 37  # EIP-2294 sets this maximum chain id.
+# Duplicates the executor's constant, because importing the executor is slow.
+MAX_TRANSACTION_BYTES = 131_072
 MNEMONIC_WORDS = (12, 15, 18, 21, 24)
 FIXED_SETTINGS = (
     "chain_id",
@@ -130,7 +131,7 @@ FIXED_SETTINGS = (
     "mnemonic",
     "derivation_path",
 )
-"""The settings that are fixed when a stored chain is created."""
+"""The settings that cannot be changed after a chain has been created with `--dir`."""
 DEV_CHAIN_ONLY = (
     *("compat", "block_time", "no_mining", "allow_host"),
     *("cors", "gas_limit", "sources", "timestamps", "code_size_limit", "fork_url"),
@@ -387,8 +388,9 @@ def _path_of(arguments: argparse.Namespace) -> tuple[int, ...]:
 def read_mnemonic(text: str | None) -> str | None:
     """Normalise the whitespace in a mnemonic, as wallets do.
 
-    A misspelt word would silently give other accounts, so it raises CommandError. The
-    error names only the word's position, because the words are secret.
+    Raises CommandError for a misspelt word, which would otherwise silently derive
+    different accounts. The error gives only the word's position, because the words are
+    secret.
     """
     words = (text or "").split()
     if len(words) in MNEMONIC_WORDS:
@@ -397,9 +399,8 @@ def read_mnemonic(text: str | None) -> str | None:
 
         known = Mnemonic(Language.ENGLISH).wordlist
         strange = [at for at, word in enumerate(words, 1) if word not in known]
-        if (
-            strange and len(strange) <= len(words) // 4
-        ):  # More unknown words indicate another language.
+        # If over a quarter of the words are unknown, assume a non-English mnemonic.
+        if strange and len(strange) <= len(words) // 4:
             raise CommandError(
                 f"--mnemonic: word {strange[0]} is not in the English BIP-39 word list"
             )
@@ -437,8 +438,10 @@ def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
 
 
 def _token_for(host: str) -> str:
-    """Return the bearer token from the environment. Without one, generate a token if
-    other machines can reach `host`.
+    """Return the bearer token that JSON-RPC clients must send, or "" for none.
+
+    The token comes from the environment. If it is not set there and `host` is not a
+    loopback address, a random token is generated.
     """
     from chandlery.node.rpc.access import is_loopback
 
@@ -498,7 +501,9 @@ def add_anvil_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 class _Version(argparse.Action):
-    """Prints the version, because tools run `anvil --version` before starting it."""
+    """Implements `--version`. Tools that use this command in place of anvil check the
+    version before they start the chain.
+    """
 
     def __call__(self, parser: argparse.ArgumentParser, *_: Any, **__: Any) -> None:
         from importlib.metadata import version  # This import is slow.
@@ -590,7 +595,7 @@ def _with_alias(name: str, flag: str) -> list[str]:
 
 
 def fork_settings(arguments: argparse.Namespace) -> ForkSettings | None:
-    """Return the fork's settings, or None without --fork-url.
+    """Return the settings for forking another chain, or None without --fork-url.
 
     Raises CommandError or ForkRefused.
     """

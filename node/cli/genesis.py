@@ -1,8 +1,9 @@
-"""`chandlery genesis`: creates a network with other operators, or continues one.
+"""`chandlery genesis`: creates a network together with other operators, or resumes one.
 
-With `agree`, each founder derives the same genesis on their own machine. With
-`continue`, the remaining validators resume a chain that has lost its quorum's keys. In
-both cases, all operators run the same command and compare the hash that it prints.
+With `genesis agree`, each founding operator derives the same genesis file on their own
+machine. With `genesis continue`, the remaining validators resume a chain that has lost
+too many validator keys to form a quorum. In both cases, all operators run the same
+command and compare the hash that it prints.
 """
 
 import argparse
@@ -217,9 +218,10 @@ def _funded(text: str) -> "tuple[Address, int]":
 
 
 def _own_node(founders: "list[Founder]") -> Path | None:
-    """Find the founder's node in the working directory or one level below it.
+    """Find the user's node: a directory that holds the key of one of `founders`.
 
-    Return None if there is none. Raises CommandError if there are several.
+    The working directory and its direct subdirectories are searched. Return None if
+    there is no such node. Raises CommandError if there are several.
     """
     from chandlery.node.storage.keystore import KEY_FILE, KeyFileError, node_address
 
@@ -230,7 +232,7 @@ def _own_node(founders: "list[Founder]") -> Path | None:
             if key.exists() and node_address(key.parent) in members:
                 found.append(key.parent)
         except KeyFileError:
-            continue  # The file belongs to another program.
+            continue  # This file is not a chandlery key file.
     if len(found) > 1:
         names = ", ".join(map(str, found))
         raise CommandError(f"several nodes here are in the lines ({names}): add --node")
@@ -296,7 +298,9 @@ def add(actions: Any) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Write the continuation record, and print its hash for operators to compare."""
+    """Run `genesis continue`: record that the chain resumes without the lost
+    validators, and print the record's hash so that the operators can compare it.
+    """
     from chandlery.node.networks.founding import continue_without
 
     lost = [account(text) for text in arguments.without]

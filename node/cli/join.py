@@ -1,8 +1,8 @@
-"""`chandlery join`: runs a follower node on an existing chain.
+"""`chandlery join`: runs a follower (non-validating) node on an existing chain.
 
-The first call creates the node's directory and key. The command also replaces a node
-whose disk was lost, either with a backup of its key or with a new key that the
-validators then vote in.
+The first run creates the node's directory and key. The command can also replace a node
+whose disk was lost. The replacement uses either a backup of the old key, or a new key
+that the validators must then vote into the validator set.
 """
 
 import argparse
@@ -28,7 +28,9 @@ TIMEOUT_S = 10.0
 DEFAULT_RPC_PORT = 8545
 DEFAULT_DIRECTORY = "my-node"
 FORMER_DIRECTORY = "node"
-"""The default directory of earlier releases. It is still used if it holds a node."""
+"""The default node directory of earlier releases. `join` still uses this directory if
+it contains a node key.
+"""
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -102,7 +104,8 @@ def run(arguments: argparse.Namespace) -> int:
     genesis, shop = _genesis(arguments.genesis)
     _confirm(genesis, arguments.hash, is_file="://" not in arguments.genesis)
     with ExitStack() as stack:
-        # A snapshot is verified first, so that a bad one leaves no half-made node.
+        # Verify the snapshot before creating the node, so that an invalid snapshot does
+        # not leave a half-created node directory.
         staged = _stage(stack, arguments.snapshot, directory, genesis)
         if not (directory / KEY_FILE).exists():
             _make(arguments, directory, place, peers)
@@ -141,8 +144,8 @@ def run(arguments: argparse.Namespace) -> int:
 def _stage(
     stack: ExitStack, snapshot: Path | None, directory: Path, genesis: "Genesis"
 ) -> "StagedSnapshot | None":
-    """Verify and stage a snapshot. Return None if none was given, or if the node
-    already has blocks.
+    """Verify a snapshot file and unpack it, ready to be installed. Return None if no
+    snapshot was given, or if the node already has blocks.
     """
     from chandlery.node.app.restore import has_blocks, staged_snapshot
     from chandlery.node.cli.snapshots import progress_printer
@@ -163,8 +166,10 @@ def _stage(
 
 
 def _is_started(network: Path, directory: Path) -> bool:
-    """Return whether the node belongs to a local network, whose supervisor runs it. A
-    running supervisor is asked to start the node now.
+    """Return whether the node's directory is inside the local network `network`.
+
+    Such a node is run by the network's supervisor process, not by this command. If the
+    supervisor is running, ask it to start the node now.
     """
     from chandlery.node.networks.repair import start_in
 
@@ -209,7 +214,10 @@ def _make(
 
 
 def _endpoint(peers: "list[Founder]") -> str:
-    """Return the default peer address: loopback if all peers are local, else AUTO."""
+    """Return the new node's default peer-to-peer endpoint. It is a loopback address if
+    all peers run on this machine. Otherwise it is `AUTO`, which means the address at
+    which the peers see this node.
+    """
     from chandlery.node.config import AUTO
     from chandlery.node.gossip.records import is_near
 
@@ -218,7 +226,10 @@ def _endpoint(peers: "list[Founder]") -> str:
 
 
 def _genesis(source: str) -> "tuple[Genesis, dict[str, Any] | None]":
-    """Return the genesis from a file or a node's URL, and that node's shop, if any."""
+    """Load the genesis from a file or from a node's URL, and return it with the address
+    and deployment block of the shop contract. The shop is None for a file, and for a
+    node that serves no shop.
+    """
     from chandlery.common.documents import read_bytes
     from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis
 
@@ -259,10 +270,11 @@ def _download(url: str, most: int) -> bytes:
 
 
 def _confirm(genesis: "Genesis", given: str | None, is_file: bool) -> None:
-    """Check the genesis hash against `given`, or have the user confirm a downloaded
-    one.
+    """Check that the genesis is the one that the user expects. Raises CommandError.
 
-    A node could serve the genesis of another chain. Raises CommandError.
+    If the user passed a hash (`given`), the genesis hash must match it. Otherwise the
+    user must confirm the hash of a downloaded genesis, because the remote node could
+    have served the genesis of another chain.
     """
     digest = "0x" + genesis.digest.hex()
     if given is not None:

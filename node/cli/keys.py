@@ -44,14 +44,18 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run_new(arguments: argparse.Namespace) -> int:
-    """Write a fresh key with the standard scrypt parameters."""
+    """Generate a key and save it in a key file, encrypted with the standard scrypt
+    parameters.
+    """
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
     return _save(arguments, PrivateKey.generate())
 
 
 def run_import(arguments: argparse.Namespace) -> int:
-    """Encrypt a key given as 32 bytes of hex in a file."""
+    """Read a hex-encoded private key from a file, and save it in an encrypted key
+    file.
+    """
     from chandlery.common.documents import read_text
     from chandlery.common.keystore import private_key
     from chandlery.node.primitives.secp256k1 import PrivateKey
@@ -63,7 +67,8 @@ def run_import(arguments: argparse.Namespace) -> int:
 def run_show(arguments: argparse.Namespace) -> int:
     """Decrypt the key file to check it, and print its address.
 
-    Nothing is signed, so a file that other users can read causes only a warning.
+    If other users can read the file, this command only warns instead of failing,
+    because it signs nothing with the key.
     """
     from chandlery.common.documents import Exposed, read_bytes
     from chandlery.common.keystore import read_key

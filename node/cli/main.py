@@ -40,7 +40,9 @@ GROUPS = {
     "simulation": ("simulate", "replay"),
 }
 COMPILED_COMMANDS = ("start", "simulate")
-"""The commands that use the compiled node, unless another program calls `main`."""
+"""The commands that load the mypyc-compiled build of the node. They do so only when run
+from the command line, not when another program calls `main`.
+"""
 OTHER_GROUP = "commands from other packages"
 
 Run = Callable[[argparse.Namespace], int]
@@ -56,7 +58,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             use_compiled()
         return _dispatch(words)
     except BrokenPipeError:
-        # The reader of the output has exited (`| head`), which is not an error.
+        # The program reading our output (such as `head`) has exited. That is not an
+        # error.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 128 + signal.SIGPIPE
     except KeyboardInterrupt:
@@ -96,9 +99,9 @@ def _dispatch(words: list[str]) -> int:
         return int(Exit.OK)
     name = words[0]
     if name not in commands:
-        said = (
-            f" '{name}'" if name.isalpha() else ""
-        )  # Any other word could be VARIABLE=secret.
+        # Repeat the unknown command in the error only if it is alphabetic. Other text
+        # could be a misplaced secret, such as TOKEN=abc.
+        said = f" '{name}'" if name.isalpha() else ""
         raise CommandError(f"there is no command{said}; {_nearest(name, commands)}")
     if any(variable.startswith(PREFIX) for variable in os.environ):
         from chandlery.node.config import check_variables  # This import is slow.
@@ -117,8 +120,11 @@ def _dispatch(words: list[str]) -> int:
 
 
 def _explained(error: ModuleNotFoundError, name: str, extras: str) -> Exception:
-    """Return an error with installation instructions if the command needs `extras` and
-    a whole package is missing. Otherwise return the original error.
+    """Return the exception to raise when a command fails to import a module.
+
+    If the command needs optional dependencies (`extras`) and the module's package is
+    not installed, return an error with installation instructions. Otherwise return
+    `error` unchanged.
     """
     module = (error.name or "").partition(".")[0]
     if not extras or find_spec(module):

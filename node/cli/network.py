@@ -1,7 +1,8 @@
 """`chandlery network`, `init` and `fault`: manage a local network of node processes.
 
-`fault` sends its request to a supervisor, so it also works on the components of a
-centralized topology.
+`fault` asks a supervisor process to kill, pause, resume or restart a component. The
+PostgreSQL-based shop has the same kind of supervisor, so `fault` also works on its
+servers.
 """
 
 import argparse
@@ -137,7 +138,9 @@ def run_init(arguments: argparse.Namespace) -> int:
 
 
 def plan_of(arguments: argparse.Namespace) -> "NetworkPlan":
-    """Return the plan of a new network from the arguments. Raises CommandError."""
+    """Build the `NetworkPlan` (the settings of a new network) from the command-line
+    arguments. Raises CommandError.
+    """
     from chandlery.node.chain.genesis import ConsensusConfig
     from chandlery.node.networks.calibration import calibrate
     from chandlery.node.networks.layout import NetworkPlan
@@ -259,7 +262,8 @@ def run_up(arguments: argparse.Namespace) -> int:
         for section in ("rpc", "p2p"):
             if getattr(arguments, f"{section}_port") == 0:
                 take_free_ports(directory, section)
-        # Metrics ports are not essential, and startup reports any other problem.
+        # Move metrics ports that are in use. Errors can be ignored here, because
+        # starting the nodes reports them.
         with suppress(NetworkError, ConfigError):
             take_free_ports(directory, "metrics")
     places = read_network(directory)
@@ -294,7 +298,8 @@ def _print_next_steps(directory: Path, rows: list[dict[str, Any]]) -> None:
 def _quorum_messages(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[str]":
     """Yield messages about whether the running validators form a quorum.
 
-    A validator that lost its safety log runs, but does not sign.
+    A running validator does not count if it cannot sign, for example because it lost
+    its safety log (the record of what it has signed).
     """
     from chandlery.node.chain.validators import quorum
 
@@ -437,7 +442,7 @@ def _status_rows(directory: Path) -> list[dict[str, Any]]:
                     row["silent"] = status["consensus"]["signing"]
                 row["starts"] = countdown(status)
             except CommandError:
-                pass  # The row's empty height shows that the node did not respond.
+                pass  # Leave the height as None to show that the node did not respond.
         rows.append(row)
     return rows
 
@@ -449,7 +454,8 @@ OPERATIONS = {
     "restart": "start a stopped component, or restart a running one",
 }
 ANSWER_TIMEOUT_S = 120.0
-"""Maximum wait for the supervisor. It is long because a database may need to recover.
+"""Seconds to wait for the supervisor's response. The timeout is long because a
+restarted database may have to run crash recovery first.
 """
 
 

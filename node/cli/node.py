@@ -65,13 +65,17 @@ def add_rpc_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def rpc_settings(arguments: argparse.Namespace) -> dict[str, Any]:
-    """Return the given options of `add_rpc_arguments` as node.toml settings."""
+    """Return the values of --rpc-port and --rpc-host, if given, as node.toml
+    settings.
+    """
     given = {"rpc.port": arguments.rpc_port, "rpc.host": arguments.rpc_host}
     return {key: value for key, value in given.items() if value is not None}
 
 
 def run_new(arguments: argparse.Namespace) -> int:
-    """Create a node. Only its peer line goes to stdout, so that it can be piped."""
+    """Create a node. Only its peer line (`0x<address>@HOST:PORT`) is printed to stdout,
+    so that the output can be piped.
+    """
     from chandlery.node.networks.founding import create_node
 
     directory: Path = arguments.directory
@@ -95,7 +99,9 @@ def run_manifests(arguments: argparse.Namespace) -> int:
 
 
 def run_line(arguments: argparse.Namespace) -> int:
-    """Print the node's peer line."""
+    """Print the line with which other nodes connect to this one:
+    `0x<address>@HOST:PORT`.
+    """
     from chandlery.node.networks.founding import own_line
 
     _print(arguments, own_line(arguments.directory).line)
@@ -186,7 +192,8 @@ def run_start(arguments: argparse.Namespace) -> int:
     config = load_config(arguments.directory, overrides)
     host, port = config.metrics.host, config.metrics.port
     if arguments.metrics_port is None and is_taken(host, port):
-        # Running with metrics on an unexpected port is better than not running.
+        # If the configured metrics port is in use, pick a free port instead of failing
+        # to start.
         print(f"port {port} is taken, so metrics use a free port", file=sys.stderr)
         config = load_config(arguments.directory, {**overrides, "metrics.port": 0})
     return run_node(config)
@@ -227,7 +234,7 @@ def configure_peers(parser: argparse.ArgumentParser) -> None:
 
 
 def run_allow(arguments: argparse.Namespace) -> int:
-    """Add an address to the invitations in the node's directory."""
+    """Add another node's address to the list of nodes that may connect to this node."""
     from chandlery.node.cli.arguments import account
     from chandlery.node.storage.directory import give_to_owner
     from chandlery.node.transport.settings import Invitations
@@ -246,7 +253,9 @@ def run_allow(arguments: argparse.Namespace) -> int:
 
 
 def run_remove(arguments: argparse.Namespace) -> int:
-    """Withdraw an invitation; the running node applies it within a second."""
+    """Withdraw another node's permission to connect to this node. If this node is
+    running, the change takes effect within a second.
+    """
     from chandlery.node.cli.arguments import account
     from chandlery.node.storage.directory import give_to_owner
     from chandlery.node.transport.settings import Invitations
@@ -266,7 +275,7 @@ def run_remove(arguments: argparse.Namespace) -> int:
 
 
 def run_invited(arguments: argparse.Namespace) -> int:
-    """Print the invited addresses, one per line."""
+    """Print the addresses of the nodes that are invited to connect, one per line."""
     from chandlery.node.transport.settings import Invitations
 
     _check_is_node(arguments.directory)

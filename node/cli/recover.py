@@ -1,13 +1,16 @@
 """`chandlery recover`: lets a validator sign again after it lost its safety log.
 
-The content of the lost log is unknown. If the validator signs again at a height where
-it signed before, two conflicting blocks could become final. By running this command,
-the operator confirms that this cannot happen: the key is used nowhere else, and it has
-signed nothing above the given height. The default is the height after the node's newest
-block, which the validator may have been working on and the others will complete.
+The safety log records what the validator has signed. Without the log, the validator
+could sign a different block at a height where it signed before, and two conflicting
+blocks could become final. By running this command, the operator confirms that the key
+is used nowhere else and has signed nothing above a given height. The validator then
+signs only above that height.
 
-If more than f validators lost their logs, the others cannot complete that block. The
-operators must then stop all nodes, and recover each affected validator above the newest
+The default height is the one after the node's newest block. The validator may already
+have voted at that height, so the other validators must finalize that block without it.
+
+They cannot do so if a third or more of the validators lost their logs. The operators
+must then stop all nodes, and give each affected validator the height of the newest
 block that any node has.
 """
 
@@ -56,8 +59,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Move the old safety log aside, and create one that allows signing only above the
-    chosen height.
+    """Replace the validator's safety log (the record of what it has signed) with a new
+    log that allows signing only above the chosen height. The old log is kept under
+    another name.
     """
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.storage.directory import StateDirectory
@@ -102,7 +106,8 @@ def run(arguments: argparse.Namespace) -> int:
 def _reset_blocks(arguments: argparse.Namespace) -> int:
     """Move the stored blocks aside, so that the node fetches them again from its peers.
 
-    This needs no confirmation, because it cannot cause conflicting signatures.
+    This needs no `--i-understand`, because it cannot make the validator sign
+    conflicting blocks.
     """
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.config import load_config
@@ -139,16 +144,18 @@ def _reset_blocks(arguments: argparse.Namespace) -> int:
 def _check_quorum_remains(
     directory: Path, genesis: "Genesis", above: int | None
 ) -> None:
-    """Raise CommandError if the recovery would leave the chain without a quorum.
+    """Raise CommandError if recovering this validator would leave no quorum.
 
-    The other validators must be able to produce the next block without this one, or all
-    blocks up to `above` if it is given.
+    A recovered validator does not sign the next block, or any block up to the height
+    `above` if that is given. The other validators must be able to finalize those blocks
+    without it.
     """
     from chandlery.node.chain.validators import faulty_max
 
     height, members = _head(directory, genesis)
     if faulty_max(len(members)) == 0:
-        # Every block needs this node, so the others are at most one block ahead.
+        # Every block needs this validator's signature, so no other node can be more
+        # than one block ahead of it.
         if above is None or above > height + (len(members) > 1):
             raise CommandError(
                 f"every block needs this validator ({len(members)} in all), so it "
@@ -171,9 +178,11 @@ def _check_quorum_remains(
 
 
 def _check_not_behind(directory: Path, genesis: "Genesis", signed: int) -> None:
-    """Raise CommandError if the chain would stall. That happens if it needs this
-    validator for every block, but the validator was restored below the height `signed`,
-    where it must not sign again.
+    """Raise CommandError if this validator was restored from a backup that is too old.
+
+    The validator has already signed up to the height `signed`, and must not sign at
+    those heights again. If its blocks end earlier and every block needs its signature,
+    the chain would stall.
     """
     from chandlery.node.chain.validators import faulty_max
     from chandlery.node.storage.directory import DISTRUSTED_LOG
@@ -190,7 +199,9 @@ def _check_not_behind(directory: Path, genesis: "Genesis", signed: int) -> None:
 
 
 def _head(directory: Path, genesis: "Genesis") -> "tuple[int, Sequence[Address]]":
-    """Return the height of the node's newest block, and the next block's validators."""
+    """Return the height of the node's newest block, and the validators that must sign
+    the next block.
+    """
     from chandlery.node.chain.validators import successors
     from chandlery.node.primitives.types import Hash32
     from chandlery.node.storage.block_store import SqliteBlockStore
@@ -211,9 +222,10 @@ def _head(directory: Path, genesis: "Genesis") -> "tuple[int, Sequence[Address]]
 def _others_without_a_log(
     directory: Path, genesis: "Genesis", members: "Sequence[Address]", height: int
 ) -> list[Path]:
-    """Return the validators in sibling directories that cannot sign at `height`.
+    """Return the directories of the other local validators that cannot sign at
+    `height`, for example because they also lost their safety logs.
 
-    Validators on other machines are not checked; they report a lost log when they run.
+    Only siblings of `directory` are checked, not validators on other machines.
     """
     from chandlery.node.storage.keystore import node_address
     from chandlery.node.storage.safety_log import SafetyLogCorrupt, scan, state_of

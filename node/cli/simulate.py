@@ -214,7 +214,8 @@ def steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
     """
     hosts: set[str] = set()
     with open(path, "rb") as file:
-        # An overlong line is read in pieces, which then fail to parse.
+        # Limit the line length. A longer line is read in pieces, which are then
+        # rejected as invalid JSON.
         lines = iter(partial(file.readline, MAX_BYTES), b"")
         for number, line in enumerate(lines, 1):
             try:
@@ -238,7 +239,9 @@ def steps(path: str, host: str | None) -> Iterator[tuple[int, str]]:
 
 
 def describe(entry: dict[str, Any]) -> str:
-    """Format an event or effect as one line, with long values truncated."""
+    """Format a log entry (an input or output of the consensus engine) as one line, with
+    long values truncated.
+    """
     words = [f"{name}={_short(v)}" for name, v in entry.items() if name != "type"]
     return " ".join([entry["type"], *words])
 

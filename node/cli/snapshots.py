@@ -71,8 +71,9 @@ def run_snapshot(arguments: argparse.Namespace) -> int:
 
 
 def _check_target(path: Path) -> None:
-    """Raise CommandError if `path` cannot be written or holds anything but a snapshot,
-    so that a typo cannot overwrite a key.
+    """Raise CommandError if the folder of `path` is missing, or if `path` exists and is
+    not a snapshot. This keeps a mistyped path from overwriting another file, such as a
+    key.
     """
     from chandlery.node.storage.snapshot_file import FORMAT_NAME
 
@@ -110,7 +111,9 @@ def configure_restore(parser: argparse.ArgumentParser) -> None:
 
 
 def run_restore(arguments: argparse.Namespace) -> int:
-    """Verify and install the snapshot, and move the safety log aside."""
+    """Verify the snapshot and install it in the node's directory. The node's safety log
+    (the record of what it has signed) is moved aside, because it may be outdated.
+    """
     from chandlery.node.app.restore import staged_snapshot
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.config import load_config
@@ -139,7 +142,9 @@ def run_restore(arguments: argparse.Namespace) -> int:
 
 
 def progress_printer() -> Callable[[str], None]:
-    """Return a function that prints progress to stderr at most every PROGRESS_S."""
+    """Return a function that prints a progress message to stderr, at most once every
+    `PROGRESS_S` seconds.
+    """
     due_s = time.monotonic() + PROGRESS_S
 
     def show(text: str) -> None:

@@ -33,7 +33,9 @@ if TYPE_CHECKING:
 
 DEFAULT_URL = os.environ.get(VARIABLE) or "http://127.0.0.1:8545"
 URL_HELP = f"a node's JSON-RPC URL (default: {VARIABLE}, or http://127.0.0.1:8545)"
-"""The help text for DEFAULT_URL. It omits the URL itself, which may hold a secret."""
+"""The help text for a node URL argument. It names the environment variable but not its
+value, because the URL may contain a secret.
+"""
 PARTS = {"head": dict, "consensus": dict, "pool": dict, "validators": list}
 
 
@@ -99,19 +101,23 @@ def folder_of(text: str) -> Path | None:
 
 
 def is_node(folder: Path) -> bool:
-    """Return whether a directory is a single node's rather than a network's."""
+    """Return whether a directory holds a single node, as opposed to a local network."""
     return (folder / "node.toml").exists()
 
 
 def places_of(folder: Path) -> "list[NodePlace]":
-    """Return the nodes of a network's directory, or the node of a node's directory."""
+    """Return the nodes in `folder`, which holds either a local network or a single
+    node.
+    """
     from chandlery.node.networks.layout import read_network, read_node
 
     return [read_node(folder)] if is_node(folder) else read_network(folder)
 
 
 def status_of(url: str, node: Path | None = None) -> Any:
-    """Return a node's `qbft_status`, using the token from its directory if given."""
+    """Call `qbft_status` at `url`. If a node directory is given, authenticate with the
+    RPC token from its node.toml.
+    """
     token = None
     if node is not None:
         from chandlery.node.config import load_config
@@ -200,10 +206,11 @@ def run_doctor(arguments: argparse.Namespace) -> int:
 
 
 def _examine(directory: Path) -> tuple[list[str], list[str]]:
-    """Return the problems and the remarks for all nodes in a directory.
+    """Diagnose all nodes in a directory, and return a list of problems and a list of
+    informational remarks.
 
-    Each node reports on itself, and the node with the highest block also reports on the
-    network.
+    Each node's status is checked for that node's own problems. Network-wide problems
+    are taken from the status of the node with the highest block.
     """
     faults, notes = [], []
     found: list[tuple[NodePlace, dict[str, Any]]] = []
@@ -232,8 +239,8 @@ def _examine(directory: Path) -> tuple[list[str], list[str]]:
 
 
 def _running_nodes_advice(directory: Path) -> str:
-    """Return advice on how to find out which nodes are running. For a single node's
-    directory, the other nodes are assumed to belong to other operators.
+    """Return advice on how to find out which nodes are running. If `directory` holds
+    only one node, the advice assumes that other operators run the remaining nodes.
     """
     if is_node(directory):
         return "their operators can find the cause with `chandlery doctor`"

@@ -26,7 +26,9 @@ MAX_BYTES = 512 * 1024 * 1024
 DEPTH = 1_000
 """Maximum JSON nesting of a trace. Each nested call adds two levels."""
 MAX_CONTRACTS = 200
-"""Maximum number of contracts whose code is fetched to identify them."""
+"""Maximum number of contracts whose bytecode is fetched to look up their names in the
+compiler output.
+"""
 CALL_TRACER = {"tracer": "callTracer", "tracerConfig": {"withLog": True}}
 STEPS = {"disableStack": True, "disableStorage": True}
 DELEGATION = "0xef0100"
@@ -70,7 +72,8 @@ def run(arguments: argparse.Namespace) -> int:
         print_json(trace)
         return int(Exit.OK)
     if isinstance(sys.stdout, io.TextIOWrapper):
-        # Contracts can emit any text.
+        # Strings from contracts may contain characters that stdout cannot encode.
+        # Escape them instead of failing.
         sys.stdout.reconfigure(errors="backslashreplace")
     for line in _lines(url, sources, receipt, trace):
         print(line)
@@ -78,7 +81,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _receipt(url: str, transaction: str) -> Mapping[str, Any]:
-    """Return the receipt. Raises CommandError with the reason if there is none."""
+    """Return a transaction's receipt. If it has no receipt, raise CommandError saying
+    whether the transaction is pending, dropped or unknown.
+    """
     from chandlery.node.devchain.sources.interfaces import printable
 
     receipt = call(url, "eth_getTransactionReceipt", transaction)
@@ -105,7 +110,9 @@ def _receipt(url: str, transaction: str) -> Mapping[str, Any]:
 
 
 def _status(url: str, transaction: str) -> Mapping[str, Any]:
-    """Return why a transaction is not in a block, or {} if the node cannot say."""
+    """Return the node's explanation of why a transaction is not in a block, or {} if
+    the node does not support that query.
+    """
     try:
         status = call(url, "chandlery_getTransactionStatus", transaction)
     except RpcAnswerError:

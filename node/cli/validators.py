@@ -1,9 +1,9 @@
 """`chandlery validators`: lists the validators, and adds or removes them by vote.
 
-To add one, a validator proposes a candidate, a quorum votes for it, and the candidate
-accepts. A quorum of votes also removes a validator. Each step is a transaction to the
-validator contract, signed with a node's key. The set changes by at most one member per
-block.
+To add a validator, an existing validator proposes a candidate, a quorum votes for the
+candidate, and the candidate accepts. Removing a validator also takes a quorum of votes.
+Each step is a transaction to the validator contract, signed with a node's key. The
+validator set changes by at most one member per block.
 """
 
 import argparse
@@ -43,7 +43,9 @@ class Ballots:
         self._url, self._block = url, block
 
     def candidates(self) -> list[str]:
-        """Return the candidates that still need votes or have not accepted yet."""
+        """Return the proposed validators that still need votes, or that have not yet
+        accepted their election.
+        """
         words = words_of(self._call(data_of("get_candidates()")))
         return ["0x" + word[-40:] for word in words[2:]]
 
@@ -56,7 +58,9 @@ class Ballots:
         return int(self._call(data_of("quorum()")), 16)
 
     def voters(self, subject: str, members: Sequence[str]) -> list[str]:
-        """Return the validators that currently have a valid vote on `subject`."""
+        """Return the validators that have voted to add the candidate `subject`, or to
+        remove `subject` if it is a validator.
+        """
         if not self.count(subject):
             return []
         verb = "vote_against" if subject in members else "vote_for"
@@ -117,7 +121,7 @@ def send(
         "data": "0x" + data.hex(),
         "value": hex(wei),
     }
-    call(url, "eth_call", asked, "latest")  # This raises the revert reason, if any.
+    call(url, "eth_call", asked, "latest")  # Dry run: raises the revert reason, if any.
     tip = int(call(url, "eth_maxPriorityFeePerGas"), 16)
     transaction = {
         **asked,
@@ -147,7 +151,9 @@ def _wait(url: str, transaction: str, asked: dict[str, Any]) -> dict[str, Any]:
             Exit.CHECK_FAILED,
         ) from None
     if receipt["status"] != "0x1":
-        call(url, "eth_call", asked, "latest")  # This raises the revert reason, if any.
+        # Repeat the transaction as a call, which raises an error with the revert
+        # reason, if any.
+        call(url, "eth_call", asked, "latest")
         raise CommandError(
             "the contract rejected the vote, because another vote came first in the "
             "same block; check the votes and try again",
@@ -212,7 +218,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def add_sender(action: argparse.ArgumentParser) -> None:
-    """Add the options that select the signing key and the node to send the vote to."""
+    """Add the options that select the key that signs a vote, and the JSON-RPC URL to
+    which the vote is sent.
+    """
     action.add_argument(
         "--node",
         type=Path,
@@ -269,7 +277,9 @@ def _candidate(
     status: dict[str, Any],
     peer: dict[str, Any] | None,
 ) -> dict[str, Any]:
-    """Return a candidate's votes, and its node's state as the queried node sees it."""
+    """Describe a proposed validator: who has voted for it, and whether its node is
+    connected and in sync according to the node that we queried.
+    """
     is_asked = address == status["node"]
     height = status["head"]["height"] if is_asked else peer and peer["height"]
     return {
@@ -298,9 +308,10 @@ def _print_candidate(row: dict[str, Any], needed: int) -> None:
 
 
 def run_accept(arguments: argparse.Namespace) -> int:
-    """Wait until the candidate's node is ready to sign, and then accept.
+    """Wait until the candidate's node is ready to sign, and then send the transaction
+    that makes it a validator.
 
-    Otherwise the chain could need a signature that the node cannot give.
+    A new validator that cannot sign could leave the chain without a quorum.
     """
     arguments.signature, arguments.address = "accept()", None
     deadline = time.monotonic() + READY_TIMEOUT_S
@@ -321,10 +332,10 @@ def run_accept(arguments: argparse.Namespace) -> int:
 
 
 def _warn_if_closed(arguments: argparse.Namespace) -> None:
-    """Warn if the node's peer port seems unreachable.
+    """Warn if other nodes seem unable to reach this node's peer-to-peer port.
 
-    This is only a warning, because some routers do not let a machine reach its own
-    public address.
+    The check can be wrong, so it only warns: the node dials its own public address,
+    which some routers do not allow.
     """
     try:
         own = _own_status(arguments)
@@ -390,7 +401,9 @@ def run_leave(arguments: argparse.Namespace) -> int:
 
 
 def run_vote(arguments: argparse.Namespace) -> int:
-    """Send the transaction and wait until it is final."""
+    """Send a vote to the validator contract, and wait until the transaction is
+    final.
+    """
     address = arguments.address and "0x" + account(arguments.address).hex()
     if arguments.signature == VOTES["drop"][0]:
         _retract_own_vote(arguments, address)
@@ -416,7 +429,8 @@ def run_vote(arguments: argparse.Namespace) -> int:
 
 
 def _retract_own_vote(arguments: argparse.Namespace, candidate: str) -> None:
-    """Retract this validator's vote for a candidate, so that it can be dropped.
+    """Retract this validator's vote for a candidate, because the contract drops only
+    candidates that have no votes.
 
     Raises CommandError if other validators still vote for the candidate.
     """
@@ -436,7 +450,9 @@ def _retract_own_vote(arguments: argparse.Namespace, candidate: str) -> None:
 
 
 def _fund_candidate(arguments: argparse.Namespace, candidate: str) -> None:
-    """Fund a candidate from the proposer's account, so that it can accept and vote."""
+    """Send ether from the proposing validator to the candidate, so that the candidate
+    can pay the fees for accepting its election and for later votes.
+    """
     price = int(call(arguments.rpc, "eth_gasPrice"), 16)
     wei = ENDOWED_VOTES * GAS * price
     if int(call(arguments.rpc, "eth_getBalance", candidate, "latest"), 16) < wei:
