@@ -1,10 +1,11 @@
-"""Benchmarks the executor to choose a new network's gas limit and round timeout.
+"""Benchmarks the EVM executor to choose a new network's gas limit and round timeout.
 
-Both must be equal on all validators and are part of the genesis hash, and suitable
-values depend on how fast blocks execute on this machine. In the worst case, a block
-full of cheap opcodes, execution must fit within half of the capped round timer while
-the validators share the machine. An ordinary block is tens of times faster and fits the
-first round's timer.
+Both settings are part of the genesis, so they are the same on all validators. Suitable
+values depend on how fast this machine executes blocks.
+
+The slowest block is one that is full of cheap opcodes. It must execute in half of the
+longest consensus round, even while all validators share this machine. An ordinary block
+is tens of times faster, and executes within the first round's timeout.
 """
 
 import os
@@ -30,13 +31,17 @@ LOOP_ADDRESS = Address(bytes(19) + b"\xfe")
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """The measured speed: gas per second for cheap opcodes on one core."""
+    """An EVM executor's measured speed, in gas per second for cheap opcodes on one
+    core.
+    """
 
     executor: str
     gas_per_s: float
 
     def fit(self, consensus: ConsensusConfig, validators: int) -> ConsensusConfig:
-        """Return the configuration with a suitable gas limit and round timeout."""
+        """Return a copy of `consensus` whose gas limit and round timeout suit the
+        measured speed.
+        """
         shared = max(1.0, validators / (os.cpu_count() or 1))
         cap_s = MAX_ROUND_TIMEOUT_MS * consensus.round_timeout_cap_factor / 1000
         fitting = [

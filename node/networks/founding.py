@@ -56,11 +56,15 @@ OWN_FILES = {
     *("safety.log", "returning", "blocks", "state", "logs", "pool.journal"),
     *("known_nodes", "VERSION", "LOCK", "HALTED", "lost+found"),
 }
-"""Files that may already exist in a new node's directory, left by a damaged node."""
+"""Names of the files that a node creates. A new node's directory may already contain
+them, because a damaged node may have left them behind.
+"""
 EVERYWHERE = "0.0.0.0"
 NOT_THERE = ("0.0.0.0", "::", "*")
 UNKNOWN = "HOST"
-"""The placeholder host in the peer line of a node that has no route to any peer."""
+"""The placeholder for the host in `0x<address>@HOST:PORT`, used when the node cannot
+determine its own IP address.
+"""
 MAX_LINES_BYTES = 64 * 1024
 _LINE = re.compile(
     r"(?<![0-9a-z])(?:0x)?[0-9a-f]{40}@(?:\[[0-9a-f:.]+\]|[\w.-]+):[0-9]{1,5}(?![\w.:])"
@@ -77,7 +81,9 @@ class Founder:
 
     @property
     def line(self) -> str:
-        """The peer line that the node's operator sends to the other founders."""
+        """The text `0x<address>@HOST:PORT`, with which other nodes connect to this
+        one.
+        """
         return f"0x{self.address.hex()}@{self.endpoint}"
 
 
@@ -133,8 +139,9 @@ def _usual_port() -> int:
 
 
 def _raise_if_in_use(directory: Path) -> None:
-    """Raise NetworkError if the directory holds unrelated files. A key created in a
-    source tree could be committed by accident.
+    """Raise NetworkError if the directory holds files that do not belong to a node. The
+    directory could be a source tree, where the new node's key might be committed by
+    accident.
     """
     if not directory.exists():
         return
@@ -153,8 +160,8 @@ def _raise_if_in_use(directory: Path) -> None:
 
 
 def own_host(peers: Sequence[str]) -> str | None:
-    """Return the local IP address that routes to the peers, or None if there is no
-    route. No packet is sent to them.
+    """Return the local IP address from which this machine would reach the peers, or
+    None if it has no route to any of them. No packet is sent to the peers.
     """
     for line in peers:
         with suppress(OSError):
@@ -167,7 +174,9 @@ def own_host(peers: Sequence[str]) -> str | None:
 
 
 def own_line(directory: Path) -> Founder:
-    """Return a node's peer line. Raises NetworkError, KeyFileError, ConfigError."""
+    """Return the address and endpoint of the node in `directory`. Raises NetworkError,
+    KeyFileError or ConfigError.
+    """
     config = load_config(directory, environment={}).p2p
     if config.address == AUTO:
         host = own_host(config.peers) or UNKNOWN
@@ -182,7 +191,8 @@ def own_line(directory: Path) -> Founder:
 
 
 def read_lines(words: Iterable[str]) -> list[Founder]:
-    """Parse the founders from peer lines, or from the names of files with peer lines.
+    """Parse the founding validators. Each item of `words` is either text with lines of
+    the form `0x<address>@HOST:PORT`, or the name of a file with such lines.
 
     Whitespace, case, order, comments (#) and surrounding text are ignored. Raises
     NetworkError for duplicate or conflicting lines.
@@ -220,8 +230,10 @@ def agree(
     funded: Mapping[Address, int],
     consensus: ConsensusConfig,
 ) -> Genesis:
-    """Return the network's genesis. `funded` holds balances in wei; each founder is
-    also funded to pay for validator votes. Raises GenesisError.
+    """Return the genesis of a new network whose validators are `founders`.
+
+    `funded` maps accounts to their initial balances in wei. Each founder also gets a
+    balance, to pay the fees of votes on the validator set. Raises GenesisError.
     """
     voters = {founder.address: VOTING_BALANCE_WEI for founder in founders}
     return make_genesis(
@@ -241,9 +253,9 @@ def settle(
 ) -> None:
     """Write the network's genesis and peers into a node's directory.
 
-    The call can be repeated, even with another genesis while the node has no block.
-    `is_returning` means that the key has signed before and its safety log is lost.
-    Raises NetworkError.
+    The call can be repeated. It may even pass another genesis, as long as the node has
+    no blocks. Set `is_returning` if the node's key has signed blocks before, but the
+    log of those signatures is lost. Raises NetworkError.
     """
     own = node_address(directory)
     _remove_former_stores(directory, genesis)
@@ -257,13 +269,16 @@ def settle(
 
 
 def _remove_former_stores(directory: Path, genesis: Genesis) -> None:
-    """Remove the empty stores of another genesis, such as one with a mistyped time."""
+    """Delete the node's databases if they were created for a different genesis, such as
+    one with a mistyped start time. Raises NetworkError if they contain blocks.
+    """
     if not (directory / "VERSION").exists():
         return
     former = load_genesis(directory)
     if former.digest == genesis.digest:
         return
-    # This takes the lock, so no running node uses the directory.
+    # Opening the directory takes its lock, which ensures that no running node is using
+    # it.
     opened = StateDirectory.open(directory)
     try:
         store, safety = opened.open_stores(former.digest, node_address(directory))
@@ -310,21 +325,23 @@ def _target(line: str) -> DialTarget:
     try:
         return parse_peer(line)
     except MeshError as error:
-        # The line may be a secret pasted by mistake, so the error does not echo it.
+        # The line may be a secret pasted by mistake, so remove it from the error
+        # message.
         text = re.sub(r"'.*'", "a line", str(error).removeprefix("p2p.peers: "))
         raise NetworkError(text) from None
 
 
 def continue_without(directory: Path, lost: Sequence[Address]) -> Continuation:
-    """Let the remaining validators continue after too many keys are lost for a quorum.
+    """Let the remaining validators resume a chain that has lost too many keys for a
+    quorum.
 
-    This writes a continuation record into the node's genesis file, and allows the node
-    to sign the next height even if the old validator set had started it. Raises
-    NetworkError.
+    This adds a continuation record, which names the new validator set, to the node's
+    genesis file. It also allows the node to sign the next block, even if the node
+    already voted at that height with the old validator set. Raises NetworkError.
 
     Nodes with the same head block and the same `lost` validators produce the same
-    record (`node.chain.validators`). The call can be repeated with other validators
-    until a new block is added.
+    record (see `node.chain.validators`). Until a new block is added, the call can be
+    repeated with a different `lost` list.
     """
     genesis = load_genesis(directory)
     opened = StateDirectory.open(directory)

@@ -1,11 +1,12 @@
-"""The files of a local network: genesis, node directories, accounts, descriptor.
+"""Creates and reads the files of a local network.
 
     DIR/ genesis.json  accounts.json  descriptor.json  nodeN/{node.toml, genesis.json,
          key.json, password, tls/, safety.log, blocks/, state/, logs/, VERSION, LOCK}
 
 Each node directory is self-contained and can be moved to another machine.
-`accounts.json` has the keys of funded accounts for demonstrations and measurements;
-only its owner can read it, and no node uses it.
+`descriptor.json` lists the nodes and their endpoints for clients. `accounts.json` has
+the keys of funded accounts for demonstrations and measurements; only the file's owner
+can read it, and no node uses it.
 """
 
 import json
@@ -47,7 +48,9 @@ from chandlery.node.transport.certificates import create_certificate
 MAX_NODES = 64
 DEMO_BALANCE_WEI = 1_000_000 * 10**18
 VOTING_BALANCE_WEI = 100 * 10**18
-"""The initial balance with which a validator pays for votes on the validator set."""
+"""Each validator's initial balance, which pays the fees of its votes to add or remove
+validators.
+"""
 METRICS_ABOVE = 1_000
 MAX_PORT = 65_535
 NODE_NAME = re.compile(r"node\d+\Z")
@@ -70,7 +73,7 @@ class NetworkPlan:
     p2p_port: int = 30301
     accounts: int = 10
     account_keys: tuple[PrivateKey, ...] = ()
-    """Keys of the funded accounts, instead of fresh ones."""
+    """Private keys of the accounts to fund. If empty, new keys are generated."""
     balance_wei: int = DEMO_BALANCE_WEI
     consensus: ConsensusConfig = field(default_factory=ConsensusConfig)
     settings: dict[str, Any] = field(default_factory=dict)
@@ -79,7 +82,7 @@ class NetworkPlan:
 
 @dataclass(frozen=True, slots=True)
 class NodePlace:
-    """One node of a network directory."""
+    """The name, directory and addresses of one node in a local network."""
 
     name: str
     directory: Path
@@ -87,8 +90,8 @@ class NodePlace:
     rpc_url: str
     p2p_address: str
     fault: str = ""
-    """The error in the node's files, if any. The other fields then come from
-    descriptor.json.
+    """The error message if the node's settings or key file cannot be read, else "".
+    After such an error, the other fields come from the network's descriptor.json.
     """
 
 
@@ -151,8 +154,8 @@ def keep_from_git(directory: Path) -> None:
 
 
 def _threads(validators: int) -> int:
-    """Return the number of executor threads per node when the validators share this
-    machine. 0 means all cores.
+    """Return the number of executor threads per node, dividing this machine's cores
+    among the validators. A result of 0 means one thread per core.
     """
     cores = os.cpu_count() or 1
     return 0 if validators == 1 else max(1, cores // validators)
@@ -180,9 +183,9 @@ def _ports(first: int, count: int) -> list[int]:
 def metrics_ports(rpc_ports: Sequence[int], are_fixed: bool) -> list[int]:
     """Return a metrics port for each JSON-RPC port.
 
-    Each is the JSON-RPC port plus METRICS_ABOVE, which is predictable for Prometheus.
-    Free ports are chosen instead if the JSON-RPC ports are not fixed or one of the
-    preferred ports is unavailable.
+    Normally the metrics port is the JSON-RPC port plus `METRICS_ABOVE`, so that a
+    Prometheus configuration can predict it. Arbitrary free ports are used instead if
+    `are_fixed` is false or if any of the normal ports is unavailable.
     """
     host, wanted = MetricsConfig().host, [port + METRICS_ABOVE for port in rpc_ports]
     if not are_fixed or any(p > MAX_PORT or is_taken(host, p) for p in wanted):
@@ -277,12 +280,14 @@ def described_places(directory: Path) -> dict[str, NodePlace]:
             )
             for row in table["components"]
         }
-    except (ValueError, LookupError, TypeError):  # Unreadable is a ValueError
+    except (ValueError, LookupError, TypeError):  # This also catches Unreadable.
         return {}
 
 
 def read_node(node: Path) -> NodePlace:
-    """Read a node's folder, or use descriptor.json if its files are damaged."""
+    """Return a node's name and addresses from the files in its directory. If those
+    files are damaged, use the network's descriptor.json instead.
+    """
     try:
         return _place_as_configured(node)
     except (ConfigError, KeyFileError) as error:

@@ -26,7 +26,9 @@ from chandlery.node.networks.layout import NetworkError
 METRICS_PORT = 9545
 STOP_S = 60
 SHARED_TMP = "ReadWritePaths=/tmp"
-"""Replaces PrivateTmp for a node under /tmp, whose files PrivateTmp would hide."""
+"""The systemd setting used instead of `PrivateTmp` when the node's files are under
+/tmp, because `PrivateTmp` would hide them.
+"""
 STAYS_DOWN = (2, 3)
 """Exit codes of `chandlery start` for errors that a restart cannot fix."""
 
@@ -179,8 +181,9 @@ $public_container_port          startupProbe:
 LOW_PORTS_IN_POD = """\
         sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "0"}]
 """
-"""The sysctl that allows ports below 1024, which Kubernetes classifies as safe. Docker
-sets it by default, but containerd does so only from version 2.0.
+"""The pod setting that lets an unprivileged process listen on ports below 1024.
+Kubernetes classifies this sysctl as safe. Docker sets it by default, but containerd
+does so only from version 2.0.
 """
 PROBE = (
     "import urllib.request as r; "
@@ -189,8 +192,8 @@ PROBE = (
 
 
 def manifest(directory: Path, form: str) -> str:
-    """Return the manifest of the given form for a node. Raises NetworkError,
-    ConfigError.
+    """Return a node's deployment manifest. `form` is "systemd", "compose" or
+    "kubernetes". Raises NetworkError or ConfigError.
     """
     config = load_config(directory, environment={})
     if not (directory / "genesis.json").exists():
@@ -241,17 +244,22 @@ def _systemd(directory: Path, config: NodeConfig) -> str:
 
 
 def _account_settings(directory: Path) -> str:
-    """Return the unit's settings that run the node as the owner of its folder."""
+    """Return the systemd settings that run the node as the user who owns
+    `directory`.
+    """
     status = directory.stat()
     try:
         return f"User={pwd.getpwuid(status.st_uid).pw_name}"
-    except KeyError:  # Without a passwd entry, the user has no default group either.
+    # The user has no passwd entry and thus no default group, so give both ids as
+    # numbers.
+    except KeyError:
         return f"User={status.st_uid}\nGroup={status.st_gid}"
 
 
 def _quoted(word: str) -> str:
-    """Quote one word of a systemd setting and escape %, which starts a specifier. $ is
-    not escaped here, because it starts a variable only in command lines.
+    """Quote one word for a systemd unit file, and escape `%`, which starts a specifier.
+
+    `$` is not escaped here, because systemd expands variables only in command lines.
     """
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
     is_plain = all(c.isalnum() or c in "/._-+@:%$" for c in word)
@@ -279,8 +287,11 @@ def _interpolated(path: Path) -> str:
 
 
 def _certificate_folders(directory: Path, config: NodeConfig) -> list[Path]:
-    """Return the certificate folders outside the node's directory. Both the configured
-    and the resolved paths count, because Let's Encrypt renews through a symlink.
+    """Return the folders outside the node's directory that hold its TLS certificate or
+    key.
+
+    Let's Encrypt provides these files as symlinks, so the result includes the folders
+    of both the links and their targets.
     """
     named = filter(None, (config.public.certificate, config.public.key))
     files = [directory / name for name in named]

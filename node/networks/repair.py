@@ -3,10 +3,10 @@
     for sentence in (*mend(directory), *lost_nodes(directory)): print(sentence)
     take_free_ports(directory, "rpc")
 
-A lost genesis is copied from another node, and lost settings are rebuilt from another
-node's settings and the descriptor. Keys, safety logs and blocks are never touched; the
-affected node reports what to do about them. A network keeps its initial ports, so that
-its URLs stay valid, unless another program has taken one.
+A lost genesis.json is copied from another node. A lost node.toml is rebuilt from
+another node's settings and the network's descriptor.json. Keys, safety logs and blocks
+are never touched: if they are damaged, the node itself prints recovery instructions.
+A node's port is changed only if another program has taken it, so that URLs stay valid.
 """
 
 from collections import Counter
@@ -95,7 +95,9 @@ def _settings(node: Path) -> NodeConfig | None:
 
 
 def _settings_like(other: NodeConfig, own: NodePlace) -> str:
-    """Return a node.toml based on `other`, with the ports and peers for `own`."""
+    """Return the text of a node.toml for the node `own`. It has that node's ports and
+    peers, and copies the remaining settings from the configuration `other`.
+    """
     place = place_of(other.p2p.host, other.p2p.port)
     there = f"0x{node_address(other.directory).hex()}@{place}"
     mine = f"0x{own.address.hex()}@"
@@ -119,15 +121,18 @@ class NodeAddresses:
     """The peers and ports of a node that joins a local network."""
 
     peers: tuple[str, ...]
-    """The peer lines of the other nodes."""
+    """The other nodes of the network, each as `0x<address>@HOST:PORT`."""
     endpoint: str
     """The node's peer endpoint as host:port. Port 0 selects a free port."""
     rpc_port: int
 
 
 def place_in(network: Path, directory: Path) -> NodeAddresses | None:
-    """Return the addresses for a node in `directory`, or None if `network` has no
-    nodes. A node that replaces a lost one reuses its ports, which the other nodes know.
+    """Return the peers and ports for a node in `directory` that joins the local network
+    `network`, or None if `network` contains no nodes.
+
+    A node that replaces a lost node gets the lost node's ports, because the other nodes
+    are configured to dial them.
     """
     if not network.is_dir() or not any(map(_is_node, network.iterdir())):
         return None
@@ -140,9 +145,11 @@ def place_in(network: Path, directory: Path) -> NodeAddresses | None:
 
 
 def start_in(network: Path, directory: Path) -> bool:
-    """Add the node to the descriptor, and ask the network's supervisor to start it.
+    """Add the node in `directory` to the network's descriptor.json, and ask the
+    network's supervisor process to start the node.
 
-    Return False if no supervisor is running, or if it does not know the node.
+    Return False if no supervisor is running, or if the supervisor does not know the
+    node.
     """
     write_descriptor(network, read_network(network), load_genesis(directory))
     try:
@@ -157,7 +164,9 @@ def _is_node(path: Path) -> bool:
 
 
 def take_free_ports(directory: Path, section: str) -> None:
-    """Replace taken ports of one kind, "rpc" or "p2p". Raises NetworkError."""
+    """Move each node to a free port if its configured port is in use. `section` selects
+    the port: "rpc", "p2p" or "metrics". Raises NetworkError.
+    """
     nodes = [place.directory for place in read_network(directory)]
     moved: dict[str, str] = {}
     for node in nodes:
@@ -174,14 +183,15 @@ def take_free_ports(directory: Path, section: str) -> None:
     for node in nodes:
         if section == "p2p":
             _rewrite(node / "node.toml", moved)
-        # The shop page uses the node URLs in this file.
+        # shop.json lists the nodes' JSON-RPC URLs for the storefront, so update it as
+        # well.
         elif (node / "shop.json").exists():
             _rewrite(node / "shop.json", moved)
     write_descriptor(directory, read_network(directory), load_genesis(nodes[0]))
 
 
 def _rewrite(path: Path, moved: dict[str, str]) -> None:
-    """Update the addresses of other nodes in a file."""
+    """Replace each old node address in a file with its new address from `moved`."""
     text = path.read_text(encoding="utf-8")
     for before, after in moved.items():
         text = text.replace(before, after)

@@ -3,8 +3,8 @@
     missing = start_background(DIR, places, keep_alive=False)
     stop_background(DIR)
 
-A crashed node is restarted; one that was killed, or that refused to run, stays down
-(`RestartCrashed` says why).
+A node that crashes is restarted. A node that was killed, or that refused to start,
+stays down. `RestartCrashed` implements and explains this policy.
 """
 
 import asyncio
@@ -43,7 +43,9 @@ from chandlery.node.networks.layout import NetworkError, NodePlace
 
 
 class ManagedProcess(Component):
-    """A component with a single process, ready as soon as it is started."""
+    """A supervised component that consists of one process. It counts as ready as soon
+    as the process has started.
+    """
 
     def __init__(
         self,
@@ -77,8 +79,9 @@ class Supervisor(ComponentSupervisor):
         self._socket = directory / CONTROL_SOCKET
 
     async def run(self, ready: Callable[[], None], keep_alive: bool = False) -> None:
-        """Start all nodes, call `ready`, serve the control socket, stop all at the
-        end."""
+        """Start all nodes, call `ready`, and serve the control socket until shutdown.
+        Then stop all nodes.
+        """
         self.policy = RestartCrashed(killed_too=keep_alive)
         stopped = await self.supervise(self._socket, ready)
         self.say(f"stopped: {', '.join(stopped) or 'nothing was running'}")
@@ -122,7 +125,7 @@ LOG_TAIL_LINES = 12
 def run_foreground(
     directory: Path, places: Sequence[NodePlace], keep_alive: bool
 ) -> None:
-    """Supervise until SIGINT or SIGTERM; every node is a child of this process."""
+    """Run and supervise the nodes as child processes, until SIGINT or SIGTERM."""
     reopen_on_hangup()
     supervisor = Supervisor(directory, _processes(places), _say)
 
@@ -166,14 +169,16 @@ def start_background(
         supervisor.terminate()
         supervisor.wait(STOP_TIMEOUT_S)
         raise
-    # The supervisor outlives this process, so suppress Popen's ResourceWarning.
+    # The supervisor process is meant to outlive this one. Setting `returncode` stops
+    # Popen from warning that the child is still running.
     supervisor.returncode = 0
     return missing
 
 
 def stop_background(directory: Path) -> list[str]:
-    """Stop all nodes and their supervisor, and return their names when no process is
-    left. Raises ControlError."""
+    """Stop all nodes and their supervisor, and wait until they have exited. Return the
+    names of the nodes that were running. Raises ControlError.
+    """
     socket = directory / CONTROL_SOCKET
     rows = call_control(socket, "list")["components"]
     running = [row["name"] for row in rows if row["pid"] is not None]
@@ -215,8 +220,8 @@ def is_running(directory: Path) -> bool:
 
 
 def _raise_if_a_port_is_taken(directory: Path, places: Sequence[NodePlace]) -> None:
-    """Raise NetworkError if a node's JSON-RPC port is taken. Otherwise another program,
-    perhaps with another chain, would respond instead of the node.
+    """Raise NetworkError if a node's JSON-RPC port is already in use. Without this
+    check, responses from the program on that port could be mistaken for the node's.
     """
     for place in places:
         host, _, port = place.rpc_url.removeprefix("http://").rpartition(":")
@@ -251,7 +256,9 @@ def _wait_until_answering(
 
 
 def _refusals(directory: Path, waiting: Sequence[NodePlace]) -> dict[str, str]:
-    """Return the logged error of each starting node that has exited, by node name."""
+    """Return the logged error of each node in `waiting` that exited during startup, by
+    node name.
+    """
     try:
         rows = call_control(directory / CONTROL_SOCKET, "list")["components"]
     except ControlError:
@@ -268,7 +275,7 @@ def _answers(url: str) -> bool:
     try:
         call(url, "eth_chainId", timeout_s=1)
     except NoAnswer as error:
-        # The node is up, but requires its [rpc] token.
+        # HTTP 401 means that the node is up and requires its RPC token.
         return error.status == HTTPStatus.UNAUTHORIZED
     return True
 
