@@ -1,6 +1,10 @@
-"""The candle shop: its rules, smart contract and storefront, shared by both worlds."""
+"""The candle shop: its business rules, smart contract and storefront. The rules and the
+storefront are shared by the PostgreSQL and blockchain backends.
+"""
 
-if __name__ == "shop_contract":  # a checkout's folder, by its former name
+# True if a source checkout was imported as `shop_contract`, the former name of
+# `chandlery.shop_contract`.
+if __name__ == "shop_contract":
     from chandlery.common.former import hand_over
 
     hand_over(__name__)

@@ -16,15 +16,17 @@ HERE = Path(__file__).resolve().parent
 SOURCE = HERE / "contract" / "Shop.vy"
 ARTIFACT = HERE / "artifact" / "Shop.json"
 EVM_VERSION = "prague"  # This must match the pragma in the contract's source.
-# The London build also runs on Berlin, which has all the opcodes that it uses.
+# The EVM version of a second build, for older chains. That build also runs on Berlin
+# chains, because it uses no opcode that is new in London.
 OLDER_EVM_VERSION = "london"
 
 
 @cache
 def compile_source(source: str, for_older: bool = True) -> dict[str, Any]:
-    """Compile the contract's source text and return the artifact document.
+    """Compile the contract's source text, and return the content of Shop.json.
 
-    `for_older=False` skips the build for older EVMs, which halves the compile time.
+    `for_older=False` skips the second build for older EVMs, which halves the compile
+    time.
     """
     import vyper
     from vyper.compiler import compile_code

@@ -267,8 +267,9 @@ def _owner(arguments: argparse.Namespace) -> Any:
 def _network(arguments: argparse.Namespace) -> Path | None:
     """Return the directory of the local network on which the shop is deployed, or None.
 
-    That is --network, or the directory of the --demo-key file unless the endpoint
-    belongs to another chain.
+    Without --demo-key, this is the value of --network. With --demo-key, it is the
+    directory that contains that file, unless the JSON-RPC endpoint serves a different
+    chain.
     """
     from chandlery.shop_contract.jsonrpc import JsonRpc
 
@@ -334,7 +335,8 @@ def _addresses(texts: list[str]) -> tuple[str, ...]:
     found = []
     for text in map(str.strip, texts):
         if not is_hex_address(text):
-            # Longer input may be a private key, so the error does not repeat it.
+            # Text that does not look like an address may be a private key, so keep it
+            # out of the error message.
             is_short = len(text) <= 42 and text.startswith("0x")
             said = text if is_short else "the value"
             raise ShopError(f"{said} is not an address (0x and 40 hex digits)", USAGE)

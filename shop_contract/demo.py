@@ -25,14 +25,15 @@ if TYPE_CHECKING:
     from chandlery.shop_contract.jsonrpc import JsonRpc
 
 PURSE = "chandlery demo purse"
-"""The text whose hash is the public, well-known key of the demo's faucet account. The
-storefront funds new demo accounts from it.
+"""The private key of the demo's faucet account is the hash of this text, so the key is
+public. The storefront funds new demo accounts from the faucet.
 """
 PURSE_WEI = 1_000 * 10**18
 PLACE_GAS = 400_000
 STEP_GAS = 150_000
 TRANSFER_GAS = 21_000
-# Each sample order has a design, a quantity, an address, and the steps already done.
+# Each sample order has a design, a quantity, a delivery address, and the fulfilment
+# steps that the demo performs on it.
 ORDERS = (
     ((0, 1, 1), 2, "Ada Wick\n12 Tallow Lane\nBeeswax", ("mould", "ship")),
     ((3, 2, 4), 1, "Grace Taper\n3 Snuffer Row\nStearin", ("mould",)),
@@ -167,7 +168,9 @@ def _place_orders(
 
 
 def fill_purse(rpc: "JsonRpc", giver: "LocalAccount") -> None:
-    """Fund the account from which the page gives play money to new visitors."""
+    """Fund the demo's faucet account, from which the storefront gives play money to new
+    visitors.
+    """
     from eth_account import Account
 
     from chandlery.common.ethereum.keccak import keccak256

@@ -25,10 +25,12 @@ from chandlery.shop_contract.rules.reasons import MAX_CHANGES
 
 DEPLOY_GAS = 5_000_000
 CALL_GAS = 200_000
-CHANGE_GAS = 35_000  # This gas is added for each price or stock change in a batch.
+CHANGE_GAS = 35_000  # Additional gas for each price or stock change in a batched call.
 POLL_S = 0.1
 NEWER_OPCODES = "0x5f5f5f5e5f5ff3"
-"""Init code that probes for PUSH0 (Shanghai) and MCOPY (Cancun) and creates nothing."""
+"""Contract creation code that uses PUSH0 (Shanghai) and MCOPY (Cancun) and deploys
+nothing. Calling it tests whether a chain supports these opcodes.
+"""
 
 
 @dataclass(frozen=True)
@@ -123,7 +125,9 @@ def deploy_shop(
 
 
 def creation_code(rpc: JsonRpc) -> bytes:
-    """Return the build of the contract's creation code that the chain supports."""
+    """Return the contract's creation code: the normal build if the chain supports the
+    Cancun opcodes, and otherwise the build for older EVMs.
+    """
     artifact = load_artifact()
     try:
         rpc.call("eth_call", {"data": NEWER_OPCODES}, "latest")
@@ -148,8 +152,8 @@ class Sender:
             self._fees = {"gasPrice": quantity(rpc, "eth_gasPrice")}
             return
         tip = quantity(rpc, "eth_maxPriorityFeePerGas")
-        # The base fee rises by at most an eighth per block, so doubling it covers
-        # several full blocks.
+        # The base fee rises by at most an eighth per block. Offering twice the current
+        # base fee is therefore enough even after several full blocks.
         most = 2 * int(block["baseFeePerGas"], 16) + tip
         self._fees = {"maxFeePerGas": most, "maxPriorityFeePerGas": tip}
 
@@ -195,8 +199,8 @@ class Sender:
 
 
 def _network_facts(network: Path) -> dict[str, Any]:
-    """Return the genesis hash from which the storefront verifies proofs, and the nodes
-    that it can query in addition to the one that served it.
+    """Return the network details that the storefront needs: the genesis hash, against
+    which it verifies proofs, and the list of nodes that it can query.
     """
     try:
         descriptor = read_json(network / "descriptor.json")
@@ -241,7 +245,7 @@ def leave_notes(
 def link_of(network: Path) -> str:
     """Return a shareable storefront URL.
 
-    The URL pins the genesis hash and the contract address, so that a node cannot
+    The URL contains the genesis hash and the contract address, so that a node cannot
     substitute another chain or shop.
     """
     note = read_json(network / "shop.json")

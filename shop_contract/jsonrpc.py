@@ -26,7 +26,9 @@ REFUSED_FOR_SAFETY = 3
 
 
 class RpcRefusal(ShopError):
-    """A JSON-RPC error response. `data` is its hex data, such as revert data."""
+    """The node returned a JSON-RPC error. `data` is the error's hex payload, such as a
+    contract's revert data.
+    """
 
     def __init__(self, message: str, data: object) -> None:
         super().__init__(message)

@@ -71,8 +71,8 @@ def load_demo_accounts(path: Path) -> list[LocalAccount]:
 def load_or_make_delivery_key(path: Path) -> ec.EllipticCurvePrivateKey:
     """Load the key that decrypts delivery addresses. Raises ShopError.
 
-    If the file is missing, a new key is saved there, readable only by its owner. The
-    addresses cannot be recovered without this key.
+    If the file is missing, a new key is saved there, readable only by the file's owner.
+    If this key is lost, the delivery addresses cannot be decrypted.
     """
     try:
         return delivery_key(path)
@@ -110,20 +110,23 @@ MAX_TEXT_BYTES = _ROOM // _PAD_TO * _PAD_TO - 2
 
 
 class DeliveryError(ValueError):
-    """An envelope cannot be created or decrypted."""
+    """A delivery address cannot be encrypted or decrypted."""
 
 
 class Pointer(NamedTuple):
-    """The URL of an encrypted envelope, and its SHA-256."""
+    """The URL at which an encrypted delivery address is stored, and the SHA-256 of the
+    encrypted data.
+    """
 
     url: str
     digest: bytes
 
 
 def seal(text: str, shop_key: bytes, context: bytes) -> bytes:
-    """Encrypt an address for the shop whose 65-byte public key is `shop_key`.
+    """Encrypt a delivery address for the shop whose 65-byte public key is `shop_key`.
 
-    `context` binds the envelope to a shop and a buyer. On the chain, it is their two
+    `context` is authenticated as associated data, so that the result is valid for only
+    one shop and buyer. On the chain, `context` is the shop's and the buyer's account
     addresses (40 bytes).
     """
     data = text.encode()
@@ -138,9 +141,9 @@ def seal(text: str, shop_key: bytes, context: bytes) -> bytes:
 
 
 def unseal(envelope: bytes, key: ec.EllipticCurvePrivateKey, context: bytes) -> str:
-    """Decrypt an envelope and return the address.
+    """Decrypt a delivery address that `seal` encrypted.
 
-    Raises DeliveryError if the envelope is invalid, or the key or context is wrong.
+    Raises DeliveryError if the data is invalid, or if the key or context is wrong.
     """
     point = envelope[1 : 1 + _POINT_BYTES]
     if envelope[:1] != _SEALED or len(point) != _POINT_BYTES:
@@ -155,7 +158,10 @@ def unseal(envelope: bytes, key: ec.EllipticCurvePrivateKey, context: bytes) -> 
 
 
 def point_to(url: str, envelope: bytes) -> bytes:
-    """Build a pointer envelope (kind 02) for an envelope stored off-chain at `url`."""
+    """Return a pointer to the encrypted delivery address `envelope`, which is stored
+    off-chain at `url`. The pointer holds the URL and a hash, and goes into the order in
+    place of the address.
+    """
     pointer = _POINTER + hashlib.sha256(envelope).digest() + url.encode()
     if len(pointer) > MAX_DELIVERY_BYTES:
         raise DeliveryError(
@@ -165,9 +171,10 @@ def point_to(url: str, envelope: bytes) -> bytes:
 
 
 def read_pointer(envelope: bytes) -> Pointer:
-    """Parse a pointer envelope.
+    """Parse a pointer to an encrypted delivery address that is stored off-chain.
 
-    The caller must check the fetched envelope against the digest before decrypting it.
+    After downloading the encrypted address, the caller must check it against the
+    pointer's hash before decrypting it.
     """
     if envelope[:1] != _POINTER or len(envelope) < 34:
         raise DeliveryError("this is not a pointer envelope")

@@ -96,7 +96,9 @@ def _named(shop: dict[str, Any]) -> list[str]:
 
 
 def _published(rpc: JsonRpc) -> list[str]:
-    """Return the announced public URLs, or none if the node lacks that method."""
+    """Return the public JSON-RPC URLs that the network's nodes announce, or an empty
+    list if the queried node does not support `chandlery_publicNodes`.
+    """
     with suppress(RpcRefusal):
         return [record["url"] for record in rpc.call("chandlery_publicNodes")]
     return []
@@ -112,7 +114,8 @@ def _plain(url: str) -> str:
 def _is_public(url: str) -> bool:
     """Return whether the node allows cross-origin requests from any page."""
     if urlsplit(url).username is not None:
-        return False  # Anyone with the page could read the password.
+        # The URL contains credentials, which anyone with a copy of the page could read.
+        return False
     request = post(url, PROBE)
     request.add_header("Origin", "null")
     try:
@@ -165,7 +168,9 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 
 def one_file(config: Mapping[str, Any]) -> str:
-    """Return the page's HTML. `config` is like a node's config.json, plus `genesis`."""
+    """Return the storefront as one HTML document. `config` has the same keys as the
+    config.json that a node serves, plus the genesis hash under `genesis`.
+    """
     whole = InlinedPage(directory())
     picture = (directory() / "static" / "candle.svg").read_bytes()
     nodes = " ".join(node["url"] for node in config["shop"]["nodes"])

@@ -25,8 +25,8 @@ from chandlery.shop_contract.jsonrpc import (
 FORMAT = "chandlery order receipt 1"
 MAX_CONFIG_BYTES = 64 * 1024
 BLOCKS_PER_QUERY = 1_000
-"""Number of blocks in the first log query, and in every query if the node rejects a
-wider range.
+"""Number of blocks covered by the first `eth_getLogs` query. The next query covers all
+older blocks. If the node rejects such a wide range, every query uses this size.
 """
 
 
@@ -52,13 +52,15 @@ def make_receipt(rpc: JsonRpc, shop: str, order_id: int) -> dict[str, Any]:
 
 
 def find_shop(endpoint: str) -> str:
-    """Return the address of the shop in a node's storefront. Raises ShopError."""
+    """Return the address of the shop contract that a node's storefront uses. Raises
+    ShopError.
+    """
     return str(shop_of(endpoint)["address"])
 
 
 def shop_of(endpoint: str) -> dict[str, Any]:
-    """Return the address, first block and nodes of the shop that a node's storefront
-    uses. Raises ShopError.
+    """Return the shop settings of a node's storefront: the contract's address, its
+    deployment block, and the nodes to query. Raises ShopError.
     """
     url = f"{endpoint_url(endpoint).rstrip('/')}/shop/static/config.json"
     try:

@@ -1,9 +1,10 @@
-"""The compiled contract, ready to deploy and call without a compiler.
+"""Loads the compiled shop contract, so that it can be used without a Vyper compiler.
 
-Shop.json is written by `python -m chandlery.shop_contract.build`; a test recompiles the
-source and compares. By its ABI, calls are encoded, and results, errors and events
-decoded, for clients that send raw transactions: structs are passed as tuples and
-returned as dictionaries.
+`python -m chandlery.shop_contract.build` writes Shop.json, and a test checks that the
+file matches the contract's source.
+
+This module also uses the contract's ABI to encode calls and to decode results, errors
+and events. Structs are passed as tuples and returned as dictionaries.
 """
 
 import json
@@ -29,10 +30,10 @@ from chandlery.shop_contract.rules.orders import Status
 class Artifact:
     """A compiled contract.
 
-    `abi` is the usual JSON interface; `bytecode` creates the contract (the constructor
-    takes no arguments); `deployed_bytecode` is what then stands at its address.
-    `storage_layout` is the slot where each variable begins there.
-    `older_bytecode` creates it on an EVM from before Shanghai: GoQuorum's.
+    `abi` is the standard JSON ABI. `bytecode` is the creation code; its constructor
+    takes no arguments. `deployed_bytecode` is the runtime code. `older_bytecode` is the
+    creation code for EVMs that predate the Shanghai hard fork, such as GoQuorum's.
+    `storage_layout` maps each state variable to its first storage slot.
     """
 
     abi: list[dict[str, Any]]
@@ -47,7 +48,9 @@ class Artifact:
 
 @cache
 def load_artifact() -> Artifact:
-    """The artifact that belongs to this version of the package. Do not change it."""
+    """Load the compiled contract that ships with this package. The result is cached and
+    shared, so callers must not modify it.
+    """
     text = (files("chandlery.shop_contract") / "artifact" / "Shop.json").read_text()
     document = json.loads(text)
     return Artifact(
@@ -65,24 +68,31 @@ def load_artifact() -> Artifact:
 
 
 def interface() -> list[dict[str, Any]]:
-    """The ABI, for tools that find it as `chandlery.interfaces` and decode with it."""
+    """Return the contract's ABI. Tools such as `chandlery trace` find this function
+    through the entry point group `chandlery.interfaces`.
+    """
     return load_artifact().abi
 
 
-# An order's status by the contract's number; 0 means that there is no such order.
+# Maps the contract's numeric order status to a `Status`. 0 means that the order does
+# not exist.
 STATUSES: tuple[Status | None, ...] = (None, *Status)
 
-_ERROR_SELECTOR = bytes.fromhex("08c379a0")  # Error(string)
+_ERROR_SELECTOR = bytes.fromhex("08c379a0")  # The selector of Error(string).
 
 
 def encode_call(function: str, *arguments: object) -> bytes:
-    """Call data of one function. Raises KeyError: no such function and arity."""
+    """Return the ABI-encoded call data for a contract function. Raises KeyError if no
+    function has this name and number of arguments.
+    """
     selector, types = _signature(function, len(arguments))
     return selector + abi_encode(types, arguments)
 
 
 def decode_result(function: str, data: bytes) -> Any:
-    """What a function returned: one value, or None. Structs become dictionaries."""
+    """Decode a contract function's return value, or return None if the function has
+    none. Structs are decoded as dictionaries.
+    """
     entry = next(e for (name, _), e in _functions().items() if name == function)
     if not entry["outputs"]:
         return None
@@ -92,7 +102,9 @@ def decode_result(function: str, data: bytes) -> Any:
 
 
 def revert_reason(data: bytes) -> str | None:
-    """The reason for a revert; None for malformed call data or out of gas."""
+    """Return the message in a failed call's revert data. Return None if there is no
+    message, as after malformed call data or running out of gas.
+    """
     if data[:4] != _ERROR_SELECTOR:
         return None
     try:
@@ -105,7 +117,9 @@ def revert_reason(data: bytes) -> str | None:
 def decode_event(
     topics: Sequence[bytes], data: bytes
 ) -> tuple[str, dict[str, Any]] | None:
-    """Name and fields of a log entry; None if it is not an event of this contract."""
+    """Decode a log entry into its event name and fields. Return None if it is not one
+    of this contract's events.
+    """
     entry = _events().get(topics[0]) if topics else None
     if entry is None:
         return None
@@ -121,7 +135,9 @@ def decode_event(
 
 
 def event_topic(event: str) -> bytes:
-    """The first topic of an event's logs, for filters."""
+    """Return the first log topic (the signature hash) of an event, for use in log
+    filters.
+    """
     return next(t for t, entry in _events().items() if entry["name"] == event)
 
 
@@ -157,7 +173,9 @@ def _functions() -> dict[tuple[str, int], Any]:
 
 @cache
 def _signature(function: str, arity: int) -> tuple[bytes, list[str]]:
-    """The selector, whose hash takes longer than all else in a call, and the types."""
+    """Return a function's selector and argument types. The result is cached, because
+    hashing the signature is the slowest part of encoding a call.
+    """
     entry = _functions()[function, arity]
     return function_abi_to_4byte_selector(entry), _types(entry["inputs"])
 

@@ -1,14 +1,17 @@
-"""The interface that a shop implements for the conformance tests, with adapters for the
-reference model and the contract.
+"""Defines the interface that a shop implements for the conformance tests, with adapters
+for the reference model and the contract.
 
 An operation returns its result, or `Rejected` with the shop's reason. Anything else (a
-crash, a timeout, a rejection without a reason) raises an exception and fails the
-vector. Vectors refer to accounts by name: "owner", "moulder", "courier", "alice" and so
-on. The adapter maps each name to a key or session, and to the role of the same name.
+crash, a timeout, a rejection without a reason) raises an exception and fails the test
+vector.
+
+Test vectors refer to accounts by name: "owner", "moulder", "courier", "alice" and so
+on. The adapter maps each name to a key or a session. An account named after a role,
+such as "courier", has that role.
 
 `ContractAdapter` translates operations into contract calls, and revert messages into
-reasons. Its `ContractBackend` executes the calls, either in an in-process EVM or on any
-chain with JSON-RPC (`NodeBackend`).
+rejection reasons. Its `ContractBackend` executes the calls, either in an in-process EVM
+or on any chain with JSON-RPC (`NodeBackend`).
 """
 
 from collections.abc import Sequence
@@ -36,19 +39,24 @@ Handle = int | str  # An order's id, in the format that its backend uses.
 
 
 class Ability(StrEnum):
-    """Optional features of a shop. A vector that needs a missing feature is skipped."""
+    """Optional features of a shop implementation. A test vector is skipped if it needs
+    a feature that the shop lacks.
+    """
 
     BATCH = "batch"  # Several orders can be placed atomically.
     TWO_STEPS = "two_steps"  # An order can be placed first and paid later.
     FROZEN_TIME = "frozen_time"  # The clock advances only when `wait` is called.
     LEDGER = "ledger"  # The shop keeps balances that accounts can withdraw.
     OWNERSHIP = "ownership"  # Ownership of the shop can be transferred.
-    DEEP_POCKETS = "deep_pockets"  # Customers can pay amounts of 2^98 base units.
+    # Customers can afford very large payments, of the order of 2^98 base units (wei).
+    DEEP_POCKETS = "deep_pockets"
 
 
 @dataclass(frozen=True, slots=True)
 class OrderView:
-    """An order as reported by the shop. `deadline_s` is 0 once the order is final."""
+    """An order as reported by the shop. `deadline_s` is 0 once the order has reached a
+    final status, such as refunded.
+    """
 
     status: Status
     buyer: str
@@ -85,7 +93,9 @@ class Buying(Protocol):
         """Withdraw the account's balance and return the amount paid out."""
 
     def act(self, account: str, action: Action, order: Handle) -> Rejected | None:
-        """Perform an action whose only argument is the order."""
+        """Apply an action that needs no arguments besides the order, such as shipping
+        it.
+        """
 
 
 class Keeping(Protocol):
@@ -120,7 +130,9 @@ class Watching(Protocol):
     def order(self, order: Handle) -> OrderView: ...
 
     def sku(self, design: Design) -> Sku | None:
-        """Return the design's SKU, or None if one of its options does not exist."""
+        """Return the price and stock of a candle design, or None if the design's shape,
+        size or scent does not exist.
+        """
 
     def catalogue_version(self) -> int: ...
 
@@ -129,12 +141,14 @@ class Watching(Protocol):
     def escrowed(self) -> int: ...
 
     def unknown_order(self) -> Handle:
-        """Return a handle that belongs to no order."""
+        """Return a well-formed order id that does not belong to any order."""
 
     def now_s(self) -> int: ...
 
     def wait(self, seconds: int) -> None:
-        """Advance the clock by exactly this many seconds (`Ability.FROZEN_TIME`)."""
+        """Advance the shop's clock by exactly `seconds`. Only shops with
+        `Ability.FROZEN_TIME` support this.
+        """
 
 
 class ShopAdapter(Buying, Keeping, Watching, Protocol):
@@ -391,7 +405,9 @@ def request_tuple(request: OrderRequest) -> tuple[object, ...]:
 
 
 def change_tuples(changes: Sequence[tuple[Design, int]]) -> list[tuple[int, ...]]:
-    """Convert changes to the argument of `set_prices` or `adjust_stock`."""
+    """Convert (design, value) pairs to the tuples that the contract's `set_prices` and
+    `adjust_stock` take.
+    """
     return [(d.shape, d.size, d.scent, value) for d, value in changes]
 
 
@@ -409,13 +425,16 @@ ABILITIES = ContractAdapter.ABILITIES - {Ability.FROZEN_TIME, Ability.DEEP_POCKE
 class NodeBackend:
     """A backend that deploys a new shop on a chain through JSON-RPC.
 
-    The given accounts are assigned to names in the order in which a vector first
-    mentions the names. The first account is "owner".
+    Test vectors refer to accounts by name. Each new name gets the next unused account
+    from `accounts`, starting with "owner".
 
     Each transaction is first simulated to get its result or revert message, and then
     sent and awaited. The backend therefore supports only one caller at a time, and a
-    vector takes about one block per step. `ABILITIES` leaves out two features, because
-    the chain's clock cannot be stopped and the accounts' funds are limited.
+    test vector takes about one block per step.
+
+    Use this backend with the module's `ABILITIES`. That set omits `FROZEN_TIME`,
+    because a real chain's clock cannot be stopped, and `DEEP_POCKETS`, because the
+    accounts' funds are limited.
     """
 
     def __init__(

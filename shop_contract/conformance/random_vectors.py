@@ -1,8 +1,9 @@
 """Generates random test vectors, taking the expected results from the reference model.
 
-Each step is drawn from a seeded generator, applied to the in-memory model, and recorded
-with the model's result and observable state. The output is an ordinary vector that can
-be run against the contract and the web API. Its name contains the seed.
+Each step is drawn from a seeded random generator, applied to the in-memory model, and
+recorded with the model's result and observable state. The output is an ordinary test
+vector that can be run against the contract and the web API. The vector's name contains
+the seed.
 """
 
 import random
@@ -33,7 +34,8 @@ EVERYBODY = ("owner", "moulder", "courier", *PEOPLE)
 SOLD = ("0/0/0", "0/1/1", "1/0/0")
 ODD = ("1/1/1", "2/0/0", "0/0/2", "0/300/0", "65536/0/0")
 QUANTITIES = (*("1", "2", "3") * 8, "7", "0", "1000", "1001", str(2**256 - 1))
-# These offsets are added to a correct amount, so that a few amounts are off by one.
+# A random one of these offsets is added to each correct price or payment. Most are 0,
+# so that only a few amounts are off by one.
 NEARLY = (*(0,) * 8, 1, -1)
 LENGTHS = (*(64,) * 12, 0, 0, 1, 512, 513)
 FORWARD = (Action.MOULD, Action.SHIP, Action.DELIVER, Action.RELEASE)
@@ -43,10 +45,10 @@ Step = dict[str, Any]
 
 
 def made_vector(seed: int, length: int, two_steps: bool = False) -> Vector:
-    """Generate a vector of `length` steps.
+    """Generate a random test vector with `length` steps.
 
-    With `two_steps`, some orders are placed unpaid, which the contract does not
-    support.
+    With `two_steps`, some orders are placed first and paid later. The contract cannot
+    run such a vector, because it accepts orders only together with their payment.
     """
     maker = _Maker(random.Random(seed), two_steps)
     steps = [maker.next() for _ in range(length)]
@@ -55,14 +57,17 @@ def made_vector(seed: int, length: int, two_steps: bool = False) -> Vector:
 
 
 class _Maker:
-    """Generates mostly valid steps, and some invalid ones."""
+    """Generates random steps for a test vector. Most steps are valid, and some are
+    meant to be rejected.
+    """
 
     def __init__(self, dice: random.Random, two_steps: bool) -> None:
         self._dice = dice
         self._model = ModelAdapter()
         take_opening(self._model)
         self._run = Run(self._model)
-        self._names: list[str] = []  # These are the references of the placed orders.
+        # The reference (buyer-chosen id) of each order placed so far.
+        self._names: list[str] = []
         self._drawn = 0
         draws: list[tuple[int, Callable[[], Step]]] = [
             (9, self._place),
@@ -120,13 +125,14 @@ class _Maker:
     def _order(self, name: str) -> Any:
         return self._model.order(self._run.handle(name))
 
-    # Steps of customers.
+    # Generators of steps that customers perform.
 
     def _wish(self) -> Step:
         kind = self._dice.choice(SOLD[:2] * 30 + SOLD + ODD)
         sku = self._model.sku(design_of(kind))
         price = sku.price if sku is not None else 0
-        # One order in ten reuses the previous reference.
+        # One order in ten reuses the previous order's reference (buyer-chosen id), to
+        # test duplicate detection.
         self._drawn += self._dice.random() < 0.9
         name = f"r{self._drawn}"
         wish = {
@@ -154,8 +160,8 @@ class _Maker:
     def _batch(self) -> Step:
         size = self._dice.choice((0, 1, 2, 2, 2, 3, 3, 16, 17))
         wishes = [self._wish() for _ in range(size)]
-        # Use valid orders in large batches, or almost every large batch would be
-        # rejected.
+        # One invalid order causes its whole batch to be rejected. Use only valid
+        # designs, quantities and prices in large batches, so that some of them succeed.
         if size > 3:
             plain = {"design": "0/1/1", "quantity": "1", "maximum_price": "9" * 30}
             wishes = [{**wish, **plain, "delivery": "bytes:9"} for wish in wishes]
@@ -197,14 +203,16 @@ class _Maker:
     def _withdraw(self) -> Step:
         return {"op": "withdraw", "by": self._dice.choice(EVERYBODY)}
 
-    # Steps that change an order's status.
+    # Generators of steps that change an order's status.
 
     def _any_order(self) -> str:
         known = self._names and self._dice.random() < 0.95
         return self._dice.choice(self._names) if known else "unknown"
 
     def _likely(self) -> Step:
-        """Generate an action that is valid for a random open order, if there is one."""
+        """Generate a permitted action on a random unfinished order. If there is none,
+        generate an arbitrary action.
+        """
         waiting = [n for n in self._names if self._order(n).status not in FINAL]
         if not waiting:
             return self._unlikely()
@@ -216,9 +224,11 @@ class _Maker:
         return {"op": action.value, "by": by, "order": name}
 
     def _moves(self, name: str, action: Action) -> list[tuple[Action, str]]:
-        """Return (action, account) for each account that may perform `action` on the
-        order now. Actions that advance the order are listed three times, to favour
-        them.
+        """Return an (action, account) pair for each account that may perform `action`
+        on the order now.
+
+        Pairs for actions that move the order towards delivery are repeated three times,
+        so that a random choice favours them.
         """
         order = self._model.shop.order(int(self._run.handle(name)))
         now_s = self._model.now_s()
@@ -237,8 +247,9 @@ class _Maker:
         return {"op": action.value, "by": by, "order": self._any_order()}
 
     def _wait(self) -> Step:
-        """Generate a wait that ends exactly at, or one second after, an order's
-        deadline or the end of its claim window.
+        """Generate a step that advances the clock to a time limit of some order, or to
+        one second after it. The limit is either the order's deadline, or the end of the
+        buyer's period for claiming a refund.
         """
         now_s = self._model.now_s()
         waiting = [o for o in map(self._order, self._names) if o.deadline_s]
@@ -251,7 +262,7 @@ class _Maker:
         ahead = [end + extra - now_s for end in ends if end + extra > now_s]
         return {"op": "wait", "seconds": self._dice.choice(ahead) if ahead else 60}
 
-    # Steps of the owner.
+    # Generators of steps that the shop's owner performs.
 
     def _keeper(self) -> str:
         owner = self._model.shop.owner

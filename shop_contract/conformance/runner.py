@@ -20,8 +20,8 @@ from chandlery.shop_contract.rules.reasons import Rejected
 
 FORM = 1
 ORDER = "reference design quantity maximum_price delivery"
-# Every step may have the fields in OF_ALL_STEPS. STEP_FIELDS lists the additional
-# fields of each operation.
+# Space-separated names of the fields that any step of a test vector may have.
+# `STEP_FIELDS` lists the additional fields of each operation.
 OF_ALL_STEPS = "op by expect then amount_out"
 STEP_FIELDS = {
     **dict.fromkeys((action.value for action in Action), "order"),
@@ -45,7 +45,9 @@ STEP_FIELDS = {
 
 @dataclass(frozen=True)
 class Vector:
-    """A sequence of steps with expected results, to run on a newly opened shop."""
+    """A test vector: a sequence of operations with their expected results, to run on a
+    freshly set-up shop.
+    """
 
     name: str
     needs: frozenset[Ability]
@@ -67,9 +69,11 @@ def load_vectors() -> list[Vector]:
 
 
 def parse_vectors(document: Mapping[str, Any], source: str) -> list[Vector]:
-    """Parse the vectors of one document. `source` becomes part of their names.
+    """Parse the test vectors in one JSON document. Each vector's name is prefixed with
+    the file name `source`.
 
-    Raises ValueError for an unknown field, which would otherwise be silently ignored.
+    Raises ValueError for an unknown field, so that a misspelt field is not silently
+    ignored.
     """
     if document.get("form") != FORM:
         raise ValueError(f"{source}: form {document.get('form')} is not {FORM}")
@@ -107,14 +111,18 @@ def whole(value: object) -> int:
 
 
 def reference_bytes(name: str) -> bytes:
-    """Convert a reference name to bytes: "0x..." is hex, and other names are hashed."""
+    """Convert an order's name in a test vector to its reference (the buyer-chosen order
+    id). A name of the form "0x..." is decoded as hex, and any other name is hashed.
+    """
     if name.startswith("0x"):
         return bytes.fromhex(name[2:])
     return hashlib.sha256(name.encode()).digest()
 
 
 def envelope_bytes(text: str) -> bytes:
-    """Build an envelope: "" is empty, "0x..." is hex, and "bytes:N" is N bytes long."""
+    """Convert a test vector's notation for an encrypted delivery address to bytes. ""
+    gives no bytes, "0x..." is decoded as hex, and "bytes:N" gives N filler bytes.
+    """
     if text.startswith("bytes:"):
         return b"\xee" * whole(text.removeprefix("bytes:"))
     return bytes.fromhex(text.removeprefix("0x"))
@@ -139,9 +147,9 @@ def request_of(item: Mapping[str, Any]) -> OrderRequest:
 
 Step = Mapping[str, Any]
 
-# These steps set up the shop for every vector. They add two options of each kind and
-# appoint the staff. Of the eight designs, one costs 1000 and has ten in stock, one
-# costs more, one is out of stock, and five are not for sale.
+# These steps set up the shop before every test vector. They add two shapes, two sizes
+# and two scents, and appoint the staff. Of the eight resulting designs, one costs 1000
+# and has ten in stock, one costs more, one is out of stock, and five are not for sale.
 OPENING: Sequence[Step] = (
     {"op": "add_option", "by": "owner", "kind": "shape", "name": "pillar"},
     {"op": "add_option", "by": "owner", "kind": "shape", "name": "taper"},
@@ -173,7 +181,8 @@ OPENING: Sequence[Step] = (
 
 
 def run_vector(vector: Vector, shop: ShopAdapter) -> list[str]:
-    """Set up an empty shop, run the vector's steps, and return the differences.
+    """Set up an empty shop and run a test vector on it. Return a message for each
+    result that differs from the expected one.
 
     The caller must skip a vector whose `needs` are not all in `shop.abilities`.
     Exceptions from the adapter propagate.
@@ -186,7 +195,9 @@ def run_vector(vector: Vector, shop: ShopAdapter) -> list[str]:
 
 
 def take_opening(shop: ShopAdapter) -> None:
-    """Apply `OPENING` to an empty shop. Raises ValueError if a step is rejected."""
+    """Run the setup steps in `OPENING` on an empty shop. Raises ValueError if a step is
+    rejected.
+    """
     run = Run(shop)
     run.take_all(OPENING)
     if run.differences:
@@ -194,7 +205,9 @@ def take_opening(shop: ShopAdapter) -> None:
 
 
 class Run:
-    """The state of one vector run: the shop, its order handles and the differences."""
+    """The state while one test vector runs: the shop, the ids of the orders placed so
+    far, and the mismatches found so far.
+    """
 
     def __init__(self, shop: ShopAdapter) -> None:
         self.shop = shop
@@ -277,8 +290,10 @@ class Run:
         return operations[step["op"]]()
 
     def observe(self, name: str, key: str) -> object:
-        """Read one value that a step's `then` checks. `key` names the order, design or
-        account, and is empty for values of the whole shop.
+        """Read the value `name` (such as "status" or "stock") from the shop, for
+        comparison with a step's expectations in its `then` field.
+
+        `key` selects the order, design or account. It is empty for shop-wide values.
         """
         shop = self.shop
         observations: dict[str, Callable[[], object]] = {
@@ -299,7 +314,7 @@ class Run:
         return observations[name]()
 
     def handle(self, name: str) -> Handle:
-        """Return the handle of the order that was placed with this reference."""
+        """Return the shop's id for the order that the test vector calls `name`."""
         if name == "unknown":
             return self.shop.unknown_order()
         return self.handles[reference_bytes(name)]

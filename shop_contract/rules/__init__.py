@@ -1,10 +1,12 @@
 """The shop's business rules: catalogue, prices and the states of an order.
 
 The rules are pure functions over small frozen records. They use no clock (`now_s` is an
-argument), no storage and no network. Both backends follow them. The centralized shop
-calls them around its SQL, and the contract is checked against them by the shared
-vectors and a stateful property test. A rule never raises for a bad request: it returns
-either the accepted result or `Rejected` with a `Reason`.
+argument), no storage and no network. A rule never raises an exception for a bad
+request: it returns either the accepted result, or `Rejected` with a `Reason`.
+
+Both backends follow these rules. The PostgreSQL backend calls these functions directly.
+The smart contract has its own implementation, which is checked against them by shared
+test vectors and a stateful property test.
 """
 
 from chandlery.shop_contract.rules.catalogue import (

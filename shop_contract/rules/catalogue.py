@@ -31,9 +31,9 @@ PAGE_FACTS = {
     "delivery_days": 7,
     "demonstration": True,
 }
-"""Details that the demo storefront shows with this catalogue: the exchange rate of one
-coin, a contact address, the usual delivery time, and a flag that says no candles are
-really shipped.
+"""Details that the demo storefront shows with the default catalogue: the price of one
+ether in euros, a contact address, the usual delivery time, and a flag that says that no
+candles are really shipped.
 """
 EXACT_MAX = 2**53  # Floats represent integers exactly up to this value.
 
@@ -64,7 +64,9 @@ class Sku:
 
 @dataclass(frozen=True)
 class Catalogue:
-    """The option names, the version, and every SKU that ever had a price or stock."""
+    """The shop's catalogue: the names of its shapes, sizes and scents, a version
+    number, and the price and stock of each design.
+    """
 
     shapes: tuple[str, ...] = ()
     sizes: tuple[str, ...] = ()
@@ -81,7 +83,8 @@ class Catalogue:
         return by_kind[kind]
 
     def sku(self, design: Design) -> Sku | None:
-        """Return the design's SKU, or None if one of its options does not exist.
+        """Return a design's price and stock, or None if its shape, size or scent does
+        not exist.
 
         Price and stock are 0 if they were never set.
         """
@@ -96,7 +99,9 @@ class Catalogue:
 def add_option(
     catalogue: Catalogue, kind: OptionKind, name: str
 ) -> Catalogue | Rejected:
-    """Append a name to one list of options, and increment the catalogue version."""
+    """Add a shape, size or scent to the catalogue, and increment the catalogue
+    version.
+    """
     if not 1 <= len(name.encode()) <= MAX_NAME_BYTES:
         return Rejected(Reason.INVALID_NAME)
     if len(catalogue.names(kind)) >= MAX_OPTIONS:
@@ -178,7 +183,8 @@ def parse_catalogue(document: object) -> Catalogue:
     of its scent. Raises ValueError with the location of the invalid field.
     """
     table = _table(document, "the catalogue")
-    for name in FIELDS:  # Any other fields are treated as comments.
+    # Only missing fields are errors. Extra fields are allowed, as comments.
+    for name in FIELDS:
         if name not in table:
             near = did_you_mean(name, table.keys() - {*FIELDS})
             instead = f"; is it {near.split()[-1]}" if near.startswith("did") else ""
@@ -216,7 +222,9 @@ def _table(value: object, place: str) -> Mapping[str, object]:
 
 
 def _names(names: object, place: str) -> tuple[str, ...]:
-    """Validate option names, which must be unique regardless of case and spacing."""
+    """Validate a list of shape, size or scent names. The names must be unique, ignoring
+    case and whitespace.
+    """
     if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
         raise ValueError(f"{place}: a list of names is needed")
     if not 1 <= len(names) <= MAX_OPTIONS:
@@ -234,7 +242,9 @@ def _names(names: object, place: str) -> tuple[str, ...]:
 
 
 def _check_sizes(found: Collection[str], known: Sequence[str], place: str) -> None:
-    """Raise ValueError if a size is missing or unknown, with a spelling suggestion."""
+    """Raise ValueError unless `found` contains exactly the candle sizes in `known`. The
+    error suggests a correction for a misspelt size.
+    """
     missing = [name for name in known if name not in found]
     for name in found:
         if name not in known:

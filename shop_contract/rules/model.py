@@ -1,7 +1,8 @@
-"""A complete shop in memory: the reference model for both implementations.
+"""An in-memory shop that serves as the reference model for the smart contract and the
+PostgreSQL backend.
 
-Each method is one atomic operation by one account. It has no persistence, concurrency
-or authentication.
+Each method is one atomic operation by one account. The model has no persistence,
+concurrency or authentication.
 """
 
 from collections.abc import Sequence
@@ -59,7 +60,9 @@ class ModelShop:
 
     @property
     def escrowed(self) -> int:
-        """The total value of all paid orders that are not yet final."""
+        """The money held in escrow: the total of all paid orders that have not yet been
+        delivered, cancelled, refunded or expired.
+        """
         waiting = [o for o in self.orders if o.status not in (Status.PLACED, *FINAL)]
         return sum(order.total for order in waiting)
 
@@ -133,7 +136,9 @@ class ModelShop:
         return amount if amount else Rejected(Reason.NOTHING_OWED)
 
     def act(self, account: str, action: Action, order_id: int) -> Rejected | None:
-        """Perform an action whose only argument is the order's id."""
+        """Apply an action that needs no arguments besides the order's id, such as
+        shipping it.
+        """
         order = self.order(order_id)
         moved = transition(order, action, self.actor(account), self.now_s)
         return self._apply(order_id, moved)
@@ -162,7 +167,7 @@ class ModelShop:
     def set_role(
         self, account: str, party: Party, holder: str, enabled: bool
     ) -> Rejected | None:
-        """Appoint or dismiss a moulder or a courier."""
+        """Grant or revoke a staff role: moulder (candle maker) or courier."""
         if account != self.owner:
             return Rejected(Reason.NOT_AUTHORIZED)
         holders = self.roles.setdefault(party, set())

@@ -7,13 +7,13 @@
        |             +--refund----------+-----------------+--> refunded
        +--expire-----+------------------+-----------------+--> expired
 
-An order can advance until its deadline, and can be expired after it, so no order is
-stuck forever (see `RULES`). An action is checked in a fixed order: actor, status, time
-and amount.
+An unfinished order has a deadline. Until then, the order can advance to its next
+status. Later, the order can be expired, so no order is stuck forever (see `RULES`).
+An action is validated in a fixed sequence: actor, status, time and amount.
 
-The checks for placing an order also have a fixed order, the same on both backends. The
-reference is checked first, so that a client that retries learns that its order exists,
-whatever has changed since.
+The checks for placing an order also run in a fixed sequence, the same on both backends.
+The idempotency key (`reference`) is checked first. A client that retries therefore
+learns that its order already exists, even if prices or stock have changed since.
 
 A purchase places and pays for one or more orders atomically. The batch size is checked
 first. Then each order is checked as in `place`, against the stock that the earlier
@@ -51,7 +51,7 @@ class Status(StrEnum):
     MOULDING = "moulding"
     SHIPPED = "shipped"  # The courier has the parcel.
     DELIVERED = "delivered"  # The payment is credited to the owner.
-    CANCELLED = "cancelled"  # The buyer cancelled before moulding began.
+    CANCELLED = "cancelled"  # The buyer cancelled before production began.
     REFUNDED = "refunded"  # The owner refunded the order.
     EXPIRED = "expired"  # A deadline passed, and any payment is refunded.
 
@@ -87,8 +87,11 @@ class Timing(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """The statuses in which an action is allowed, the resulting status (None if
-    unchanged), and when each party may perform the action.
+    """The rule for one action on an order.
+
+    `sources` lists the statuses in which the action is allowed. `target` is the
+    resulting status, or None if the status does not change. `parties` says who may
+    perform the action, and when.
     """
 
     sources: tuple[Status, ...]
@@ -116,7 +119,8 @@ RULES: Mapping[Action, Rule] = {
         Status.DELIVERED,
         {Party.BUYER: Timing.ANY_TIME, Party.COURIER: Timing.BY_DEADLINE},
     ),
-    # An unresponsive buyer must not be able to lock the payment in escrow forever.
+    # If the buyer neither confirms delivery nor claims a refund in time, the owner may
+    # take the payment. Otherwise the payment could stay in escrow forever.
     Action.RELEASE: Rule(
         (Status.SHIPPED,),
         Status.DELIVERED,
@@ -149,14 +153,16 @@ class Order:
     """
 
     buyer: str
-    reference: bytes  # This idempotency key is 32 bytes chosen by the buyer.
+    reference: bytes  # An idempotency key: 32 bytes chosen by the buyer.
     design: Design
     quantity: int
     unit_price: int
     catalogue_version: int
     placed_at_s: int
     status: Status
-    deadline_s: int  # The deadline is 0 once the order is final.
+    # The Unix time by which the order must reach its next status, or 0 if its status is
+    # final.
+    deadline_s: int
 
     @property
     def total(self) -> int:
@@ -165,8 +171,8 @@ class Order:
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """The caller of an action. The buyer is identified by account, and the other
-    parties by role.
+    """The account that performs an action on an order, and the staff roles that it
+    holds.
     """
 
     account: str
@@ -180,12 +186,14 @@ class Actor:
 
 @dataclass(frozen=True, slots=True)
 class Moved:
-    """The order's new state, and other changes that must happen atomically with it."""
+    """The result of an action on an order: the updated order, and the changes to
+    balances and stock that must be applied atomically with it.
+    """
 
     order: Order
-    refund: int = 0  # This amount moves from escrow to the buyer's balance.
-    proceeds: int = 0  # This amount moves from escrow to the owner's balance.
-    restock: int = 0  # This many candles return to stock.
+    refund: int = 0  # The amount to move from escrow to the buyer's balance.
+    proceeds: int = 0  # The amount to move from escrow to the owner's balance.
+    restock: int = 0  # The number of candles to return to stock.
 
 
 def transition(
@@ -193,8 +201,8 @@ def transition(
 ) -> Moved | Rejected:
     """Apply an action to an order. Pass None for an order that does not exist.
 
-    For `Action.PAY` and `Action.REDIRECT`, call `pay` and `redirect` instead. They also
-    validate the amount and the delivery envelope.
+    For `Action.PAY` and `Action.REDIRECT`, call `pay` and `redirect` instead. Those
+    functions also validate the amount paid and the new delivery address.
     """
     if order is None:
         return Rejected(Reason.UNKNOWN_ORDER)
@@ -226,9 +234,10 @@ def pay(order: Order | None, amount: int, actor: Actor, now_s: int) -> Moved | R
 def redirect(
     order: Order | None, delivery: bytes, actor: Actor, now_s: int
 ) -> Moved | Rejected:
-    """Change the delivery address of an order that has not shipped yet.
+    """Check a change of the delivery address for an order that has not shipped yet.
 
-    The caller must store the envelope, which is not part of `Order`.
+    The caller must store the new encrypted address `delivery`, because `Order` does not
+    hold it.
     """
     moved = transition(order, Action.REDIRECT, actor, now_s)
     if isinstance(moved, Rejected):
@@ -238,7 +247,8 @@ def redirect(
 
 
 def delivery_refusal(delivery: bytes) -> Reason | None:
-    """Return the reason to reject an empty or oversized envelope, or None.
+    """Return the reason for rejecting an encrypted delivery address, or None if it is
+    acceptable.
 
     Only the length can be checked, because the content is encrypted.
     """
@@ -279,14 +289,18 @@ def _is_time(timing: Timing, deadline_s: int, now_s: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Ownership:
-    """The shop's owner, and the account with a pending ownership offer, if any."""
+    """The shop's owner, and the account to which the owner has offered to transfer the
+    shop, if any.
+    """
 
     owner: str
     offered_to: str | None = None
 
 
 def offer(held: Ownership, by: str, to: str | None) -> Ownership | Rejected:
-    """Offer the shop's ownership to an account, or withdraw the offer with None."""
+    """Offer the shop's ownership to the account `to`. Pass None as `to` to withdraw an
+    earlier offer.
+    """
     if by != held.owner:
         return Rejected(Reason.NOT_AUTHORIZED)
     return Ownership(held.owner, to)
@@ -321,8 +335,10 @@ class Situation:
 
     catalogue_version: int
     paused: bool = False
-    already_placed: bool = False  # The buyer already has an order with this reference.
-    has_profile: bool = False  # The buyer's profile has a delivery address.
+    # True if the buyer has already placed an order with the same idempotency key
+    # (`reference`).
+    already_placed: bool = False
+    has_profile: bool = False  # True if the buyer has a saved delivery address.
 
 
 @dataclass(frozen=True, slots=True)
@@ -342,9 +358,11 @@ class Placed:
 def quote(
     sku: Sku | None, quantity: int, maximum_price: int | None = None
 ) -> Quote | Rejected:
-    """Price a quantity of one design. Pass None as `sku` for an unknown design.
+    """Return the price for a quantity of one design. Pass None as `sku` for an unknown
+    design.
 
-    Without `maximum_price`, any price is accepted, as for a storefront's live quote.
+    If `maximum_price` is None, there is no price limit. That suits a storefront that
+    only wants to display the price.
     """
     if sku is None:
         return Rejected(Reason.UNKNOWN_OPTION)
@@ -404,8 +422,9 @@ def place(
 class Premises:
     """The shop state that `purchase` needs to check a batch of order requests.
 
-    `shelf` maps each requested design to its SKU, or to None if the design is unknown.
-    `taken` holds the requested references that this buyer has already used.
+    `shelf` maps each requested design to its price and stock, or to None if the design
+    is unknown. `taken` holds the requests' idempotency keys that this buyer has already
+    used for earlier orders.
     """
 
     catalogue_version: int
@@ -445,7 +464,7 @@ def purchase(
 def _place_each(
     requests: Sequence[OrderRequest], buyer: str, premises: Premises, now_s: int
 ) -> list[Placed] | Rejected:
-    # This tracks the stock that earlier orders of the batch have left.
+    # The stock of each design that remains after the earlier orders in this batch.
     left: dict[Design, Sku] = {}
     seen: set[bytes] = set()
     placed = []

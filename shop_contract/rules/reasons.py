@@ -17,8 +17,9 @@ class Reason(StrEnum):
     """A rejection reason. Its value is used as the revert string and in JSON."""
 
     # Reasons for rejecting a new order.
-    ALREADY_PLACED = "already_placed"  # The buyer has already used this reference.
-    # The reference is all zeros or has the wrong length.
+    # The buyer already has an order with this idempotency key.
+    ALREADY_PLACED = "already_placed"
+    # The order's idempotency key (`reference`) is all zeros or has the wrong length.
     MISSING_REFERENCE = "missing_reference"
     PAUSED = "paused"  # The shop is not accepting new orders.
     UNKNOWN_OPTION = "unknown_option"  # The shape, size or scent does not exist.
@@ -30,17 +31,20 @@ class Reason(StrEnum):
     # Neither the order nor the buyer's profile has a delivery address.
     MISSING_DELIVERY = "missing_delivery"
     DELIVERY_TOO_LONG = "delivery_too_long"
-    WRONG_PAYMENT = "wrong_payment"  # The payment differs from the total.
+    # The payment is not equal to the order's total price.
+    WRONG_PAYMENT = "wrong_payment"
     EMPTY_BATCH = "empty_batch"
     BATCH_TOO_LARGE = "batch_too_large"
     # Reasons for rejecting an action on an existing order.
     UNKNOWN_ORDER = "unknown_order"
-    NOT_YOUR_ORDER = "not_your_order"  # Only the order's buyer may do this.
+    # The action is allowed only for the order's buyer.
+    NOT_YOUR_ORDER = "not_your_order"
     NOT_AUTHORIZED = "not_authorized"  # The caller lacks the required role.
     WRONG_STATUS = "wrong_status"
     DEADLINE_PASSED = "deadline_passed"
-    TOO_EARLY = "too_early"  # The other party's deadline has not passed yet.
-    # Reasons for rejecting a withdrawal or an account.
+    # The action is allowed only after a deadline that has not passed yet.
+    TOO_EARLY = "too_early"
+    # Reasons for rejecting a withdrawal of funds, or an invalid account address.
     NOTHING_OWED = "nothing_owed"
     PAYMENT_FAILED = "payment_failed"  # The recipient rejected the transfer.
     INVALID_ACCOUNT = "invalid_account"
@@ -58,25 +62,26 @@ class Rejected:
     reason: Reason
 
 
-MAX_OPTIONS = 16  # This limit applies separately to shapes, sizes and scents.
+MAX_OPTIONS = 16  # Maximum number of shapes, of sizes, and of scents.
 MAX_NAME_BYTES = 32
 MAX_PRICE = 2**96 - 1
-MAX_QUANTITY = 1_000  # This is the maximum number of candles in one order.
-MAX_STOCK = 2**32 - 1  # This is the maximum stock of one design.
-MAX_DELIVERY_BYTES = 512  # This limits the size of an encrypted delivery address.
-MAX_BATCH = 16  # This is the maximum number of orders in one purchase.
-MAX_CHANGES = 64  # This limits the price or stock changes in one request.
+MAX_QUANTITY = 1_000  # Maximum number of candles in one order.
+MAX_STOCK = 2**32 - 1  # Maximum stock of one design.
+MAX_DELIVERY_BYTES = 512  # Maximum size of an encrypted delivery address.
+MAX_BATCH = 16  # Maximum number of orders in one purchase.
+MAX_CHANGES = 64  # Maximum number of price or stock changes in one request.
 REFERENCE_BYTES = 32
 
 DAY_S = 24 * 60 * 60
-# A placed order must be paid within this time. The chain does not use it, because there
-# an order is paid when it is placed.
+# Seconds within which a placed order must be paid. The smart contract does not use this
+# limit, because it accepts an order only together with its payment.
 PAY_WINDOW_S = 30 * 60
-MOULD_WINDOW_S = 7 * DAY_S  # Moulding must start within this time after payment.
-# The order must ship within this time after moulding starts.
+# Seconds after payment within which production (moulding) of the candles must start.
+MOULD_WINDOW_S = 7 * DAY_S
+# Seconds after the start of production within which the order must ship.
 SHIP_WINDOW_S = 14 * DAY_S
-# The order must be delivered within this time after it ships.
+# Seconds after shipping within which the order must be delivered.
 DELIVERY_WINDOW_S = 30 * DAY_S
-# After a missed delivery deadline, the buyer has this long to claim a refund before the
-# owner may release the payment to the shop.
+# Seconds after a missed delivery deadline during which the buyer can claim a refund.
+# Once they have passed, the shop's owner may take the payment.
 CLAIM_WINDOW_S = 30 * DAY_S

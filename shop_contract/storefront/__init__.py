@@ -1,14 +1,16 @@
-"""The storefront: one page for both worlds, without a build step.
+"""The storefront: one static web page for both backends, with no build step.
 
-`pages/index.html` belongs at the root of a path, `pages/static/` below it, beside
-`static/config.json`, which the server that shows the page makes up: which world it is.
-Servers find the folder through the entry point group `chandlery.pages`, so that none
-of them imports this package.
+A server serves `pages/index.html` at some URL path, and `pages/static/` below that
+path. The server also generates `static/config.json`, which tells the page whether the
+backend is PostgreSQL or a blockchain.
+
+Servers find the `pages` folder through the entry point group `chandlery.pages`, so they
+need not import this package.
 """
 
 from pathlib import Path
 
 
 def directory() -> Path:
-    """The folder with index.html and static/."""
+    """Return the folder that contains the storefront's index.html and static/."""
     return Path(__file__).resolve().parent / "pages"
