@@ -1,1 +1,1 @@
-"""The report: one self-contained offline page, computed from a run's folder."""
+"""The benchmark report: a self-contained web page, built from a run's results."""

@@ -1,7 +1,9 @@
-"""The sentence that opens a report. `analysis/advice.py` makes the decision.
+"""Writes the sentence that opens a benchmark report and recommends a deployment.
 
-A run of one trial per target says what it observed and recommends nothing. A ratio
-appears only with its confidence interval, and only if that excludes 1.
+`analysis/advice.py` decides what to recommend; this module only words the decision. A
+run with one trial per deployment describes its observations and recommends nothing. A
+ratio between two deployments is quoted only with its confidence interval, and only if
+that interval excludes 1.
 """
 
 import re
@@ -31,12 +33,14 @@ ABRIDGED = "Only the medians of this run were kept, so it recommends nothing."
 
 
 def is_smoke_run(result: RunResult) -> bool:
-    """Return whether no target has a second valid trial at any load."""
+    """Return whether every deployment has at most one valid trial at each load
+    level.
+    """
     return all(len(t.at(n)) < 2 for t in result.targets for n in result.load_names)
 
 
 def advice_of(result: RunResult) -> Advice:
-    """Return the decision that `answer` puts into words."""
+    """Decide which of the benchmarked deployments to recommend."""
     targets = sorted(result.targets, key=lambda target: target.name)
     standings = [standing_of(result, target) for target in targets]
     return advise(standings, result.scenario.trials.equivalence_ratio)
@@ -109,7 +113,9 @@ def _named(result: RunResult, choice: Choice) -> str:
 
 
 def _ratios(result: RunResult, advice: Advice) -> str:
-    """Describe the significant ratios between the two recommended targets."""
+    """Return a sentence that compares the latency and CPU use of the two recommended
+    deployments. Only statistically significant ratios are mentioned.
+    """
     if advice.case is not Case.BY_TRUST or not result.shared_loads:
         return ""
     load = result.shared_loads[0]
@@ -141,7 +147,9 @@ def verdict(result: RunResult) -> str:
 
 
 def problems_of(result: RunResult) -> list[str]:
-    """Return what makes the run fail or incomplete, one line each."""
+    """Return one line for each problem that makes the benchmark run failed or
+    incomplete.
+    """
     lines = []
     for target in () if result.is_abridged else result.targets:
         if target.missing is not None:
@@ -178,10 +186,13 @@ def _missed(result: RunResult, target: TargetResult) -> str:
 
 
 def plain_name(target: TargetResult) -> str:
-    """Return a plain-language description of a target, or else its name."""
+    """Return a plain-language description of a benchmarked deployment, or its name if
+    no description is available.
+    """
     if target.descriptor is not None:
         return plain_name_of(target.descriptor.as_json(), target.name)
-    # A target that never ran, or was published without a descriptor, has only its name.
+    # There is no descriptor if the deployment never started, or if its results were
+    # published without one. Infer the number of validators from its name.
     found = re.match(r"validators-(\d{1,3})\b", target.name)
     parts = [{"role": "validator"}] * int(found[1] if found else 0)
     described = {"world": "chain", "components": parts} if parts else {}

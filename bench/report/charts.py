@@ -1,4 +1,6 @@
-"""The charts of a report, each with its data as a table. A target keeps one colour."""
+"""Builds the charts of a benchmark report, each with a table of its data. A deployment
+has the same colour in every chart.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -38,13 +40,14 @@ from chandlery.bench.report.plot import (
     stacked_svg,
 )
 
-# Distinct for colour-blind readers on white and on near-black (after Okabe and Ito).
+# These colours are distinguishable for colour-blind readers, on both white and
+# near-black backgrounds. They are adapted from the Okabe-Ito palette.
 PALETTE = ("#2E86C9", "#E69F00", "#009E73", "#CC79A7", "#56B4E9", "#D55E00")
 HIT = "#D55E00"
 OUTCOME_COLOURS = {"failed": HIT, "unknown": "#CC79A7"}
 NINES = (0.5, 0.9, 0.99, 0.999, 0.9999)
 BEFORE_S = 5
-"""Seconds before the fault that a failure timeline shows."""
+"""A failure timeline starts this many seconds before the fault."""
 THROUGHPUT_SVG, FAILURE_SVG = "throughput.svg", "failure.svg"
 
 
@@ -70,7 +73,9 @@ def _published(
 
 
 def knee_chart(result: RunResult) -> Chart | None:
-    """Return order latency against throughput in the load sweep; None without one."""
+    """Return a chart of order latency against throughput, from the sweep over
+    increasing request rates. Return None if the run had no such sweep.
+    """
     curves = {
         target.name: [
             (*_medians(probes), 2 * sum(p.sustained for p in probes) > len(probes))
@@ -118,7 +123,9 @@ def knee_chart(result: RunResult) -> Chart | None:
 
 
 def _medians(probes: Sequence[ProbeResult]) -> tuple[float, float | None, float | None]:
-    """Return the median throughput, p50 and tail latency of the probes at one rate."""
+    """Return the throughput, p50 latency and tail latency at one request rate, each as
+    the median of the repeated measurements `probes`.
+    """
     p50 = [probe.order_p50_ms for probe in probes if probe.order_p50_ms]
     tail = [probe.order_quantile_ms for probe in probes if probe.order_quantile_ms]
     return (
@@ -131,7 +138,9 @@ def _medians(probes: Sequence[ProbeResult]) -> tuple[float, float | None, float 
 def fault_chart(
     result: RunResult, experiment: Experiment | None = None
 ) -> Chart | None:
-    """Return one timeline per target for a fault, by default the run's main one."""
+    """Return a chart of each deployment's throughput before and after a fault. By
+    default, the chart shows the run's first fault experiment.
+    """
     experiment = experiment or next(iter(experiments_of(result)), None)
     if experiment is None:
         return None
@@ -140,7 +149,8 @@ def fault_chart(
         return None
     end_s = max(one.observed_s for one in outages)
     x = linear("seconds since the fault", [end_s], -BEFORE_S)
-    # The burst after a recovery is cut off; it would flatten everything else.
+    # Scale the y axis to twice the normal order rate. The burst of orders after a
+    # recovery is clipped, because it would dwarf the other bars.
     usual = max(1, round(max(one.trial.offered_orders_per_s for one in outages)))
     has_series = any(one.trial.goodput_per_second for one in outages)
     ticks = [(0.0, "0"), (usual, f"{usual:,}")] if has_series else [(0.0, " ")]
@@ -173,7 +183,9 @@ def fault_chart(
 
 
 def _shade(plot: Plot, outage: Outage, at_s: float) -> None:
-    """Mark a fault at `at_s` and shade its outage."""
+    """Draw a vertical line for a fault at time `at_s`, and shade the outage that
+    followed.
+    """
     from_s = at_s + outage.start_s
     to_s = at_s + outage.observed_s
     if outage.seconds is not None:
@@ -184,8 +196,9 @@ def _shade(plot: Plot, outage: Outage, at_s: float) -> None:
 
 
 def percentile_chart(result: RunResult, operation: str, load: str, title: str) -> Chart:
-    """Return a chart of latency by percentile on a logarithmic "nines" axis, up to the
-    highest percentile that each sample size supports.
+    """Return a chart of latency by percentile. The x axis is logarithmic, so that 90 %,
+    99 % and 99.9 % are evenly spaced. Each curve ends at the highest percentile for
+    which there are enough samples.
     """
     curves = {
         target.name: pooled(target.at(load), operation).curve

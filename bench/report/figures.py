@@ -1,4 +1,4 @@
-"""A run's figures as plain data for programs: the content of `figures.json`."""
+"""Converts a benchmark run's results to the machine-readable `figures.json`."""
 
 from dataclasses import asdict
 from statistics import median

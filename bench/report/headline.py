@@ -1,5 +1,6 @@
-"""The table that opens every report: throughput, latency and failure tolerance, with
-one column per target. The browser, the Markdown page and the terminal all show it.
+"""Builds the table that opens every benchmark report: throughput, latency and fault
+tolerance, with one column per deployment. The HTML, Markdown and terminal reports all
+show this table.
 """
 
 import math
@@ -51,8 +52,9 @@ INVALID = Cell("invalid trial", None, "bad")
 
 
 def headline_table(result: RunResult) -> Table:
-    """Return the report's main table. Rows for which no target has a figure are left
-    out."""
+    """Return the report's main table. A row is omitted if no deployment has a value for
+    it.
+    """
     rows = [*_throughput(result), *_sweep_latency(result), *_steady_state(result)]
     if experiments := experiments_of(result):
         rows += _failure(result, experiments[0])
@@ -83,11 +85,13 @@ def _byzantine(target: TargetResult) -> str | None:
     return None if target.descriptor is None else trust_of(target.descriptor).liar
 
 
-# Throughput
+# Table rows on throughput
 
 
 def latency_limits(result: RunResult) -> list[float]:
-    """Return the latencies in ms at which throughput is reported, the SLO's last."""
+    """Return the latency limits, in ms, for which the maximum throughput is reported.
+    The last one is the SLO's limit.
+    """
     slo_ms = result.scenario.objective.order_latency_ms
     return [FAST_MS, slo_ms] if slo_ms > FAST_MS else [slo_ms]
 
@@ -95,7 +99,9 @@ def latency_limits(result: RunResult) -> list[float]:
 def throughput_cell(
     result: RunResult, target: TargetResult, latency_ms: float = math.inf
 ) -> str | None:
-    """Return a target's maximum sustained orders per second; None without a sweep."""
+    """Format the highest order rate that a deployment sustained within `latency_ms`.
+    Return None if its maximum throughput was not measured.
+    """
     if not target.probes:
         return None
     if (found := capacity_of(result, target, latency_ms)) is not None:
@@ -136,11 +142,14 @@ def _throughput(result: RunResult) -> list[Row]:
     )
 
 
-# Latency and resources
+# Table rows on latency and resource use
 
 
 def _sweep_latency(result: RunResult) -> list[Row]:
-    """Return latency rows for the sweep's first rate, if the trials lack a p99."""
+    """Return table rows with the order latency at the starting rate of the throughput
+    sweep. They are a fallback, used only if the fixed-rate trials yielded no p99
+    latency.
+    """
     knee, first = result.scenario.knee, result.load_names[0]
     p99 = BY_NAME["order_latency_ms_p99"]
     has_p99 = any(values_of(target.at(first), p99) for target in result.measured)
@@ -165,8 +174,11 @@ def _sweep_latency(result: RunResult) -> list[Row]:
 
 
 def median_cell(trials: Sequence[TrialResult], metric_name: str) -> str | None:
-    """Return a median with its confidence interval. None unless every trial has the
-    metric: a percentile of only the faster trials would be biased."""
+    """Format a metric's median over the trials, with its confidence interval.
+
+    Return None if any trial lacks the metric. A slow trial may complete too few orders
+    to have a percentile, and leaving that trial out would bias the median.
+    """
     metric = BY_NAME[metric_name]
     values = values_of(trials, metric)
     if not values or len(values) < len(trials):
@@ -176,7 +188,7 @@ def median_cell(trials: Sequence[TrialResult], metric_name: str) -> str | None:
 
 
 def offered_per_s(trials: Sequence[TrialResult]) -> float:
-    """Return the median orders per second that the trials were offered."""
+    """Return the offered load in orders per second, as the median over the trials."""
     return median(t.offered_orders_per_s or t.goodput_orders_per_s for t in trials)
 
 
@@ -222,8 +234,9 @@ def _steady_state(result: RunResult) -> list[Row]:
 
 
 KEPT_UP_SHARE = 0.95
-"""Minimum fraction of the offered orders that must complete within the baseline. It is
-below 1 because some orders are always in progress.
+"""A deployment counts as keeping up with the load if it completes at least this
+fraction of the orders offered during the fault-free measurement period. The value is
+below 1 because some orders are still in progress when the period ends.
 """
 
 
@@ -232,11 +245,13 @@ def kept_up(trial: TrialResult) -> bool:
     return trial.goodput_orders_per_s >= KEPT_UP_SHARE * trial.offered_orders_per_s
 
 
-# Failures
+# Table rows on failures
 
 
 def experiment_name(result: RunResult, experiment: Experiment) -> str:
-    """Return what failed, and at which load if the run has several."""
+    """Return a title for a fault experiment, such as "Node failure". The title names
+    the load level if the run has several.
+    """
     name = FAULT_NAMES[experiment.kind]
     outages = [one for some in experiment.outages.values() for one in some]
     if all(one.fault.role == PLACE for one in outages):
@@ -256,7 +271,9 @@ def experiment_name(result: RunResult, experiment: Experiment) -> str:
 
 
 def outage_cell(outage: Outage) -> Cell:
-    """Return the length of an outage, or that it did not end."""
+    """Return a table cell with the duration of an outage, or with a note that the shop
+    did not recover.
+    """
     if not outage.impact.buyers:
         return Cell("no buyer arrived")
     observed = f"{number(outage.observed_s, 2)} s"
@@ -268,14 +285,16 @@ def outage_cell(outage: Outage) -> Cell:
 
 
 def lost_cell(outage: Outage) -> Cell:
-    """Return the number of acknowledged orders that a fault lost."""
+    """Return a table cell with the number of acknowledged orders that were lost in a
+    fault.
+    """
     lost = outage.orders_lost
     text = "not read back" if lost is None else f"{lost:,}"
     return Cell(text, None, "" if lost == 0 else "bad")
 
 
 def component_name(outage: Outage) -> str:
-    """Return the component that was hit, with its role."""
+    """Return the name and role of the component into which the fault was injected."""
     fault = outage.fault
     is_plain = fault.role in ("", PLACE) or fault.component.startswith(fault.role)
     return fault.component if is_plain else f"{fault.role} {fault.component}"

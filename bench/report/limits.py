@@ -1,4 +1,6 @@
-"""The caveats of a run: the main ones for the first screen, and all the others."""
+"""Lists the caveats of a benchmark run. The most important ones appear at the top of
+the report, and the rest further down.
+"""
 
 from collections.abc import Iterator
 from typing import Any
@@ -24,12 +26,12 @@ PY_EVM = EXECUTORS["pyevm"]
 
 
 def main_limits(result: RunResult) -> list[str]:
-    """Return at most MAIN_LIMITS_MAX limits, the most serious first."""
+    """Return the most serious caveats of the run, at most `MAIN_LIMITS_MAX` of them."""
     return list(_serious(result))[:MAIN_LIMITS_MAX]
 
 
 def limits_of(result: RunResult) -> list[str]:
-    """Return every limit of the run, starting with the main ones."""
+    """Return all caveats of the run, the most serious first."""
     return [
         *_serious(result),
         *_left_out(result),
@@ -95,7 +97,9 @@ def _machines(result: RunResult) -> str:
 
 
 def size_caveat(result: RunResult) -> str:
-    """Return what the number of trials and probes leaves uncertain, if anything."""
+    """Return a caveat on the precision of the results, given the number of trials and
+    the step size of the throughput sweep. Return "" if neither limits the precision.
+    """
     first = (result.shared_loads or result.load_names)[0]
     fewest = min((len(target.at(first)) for target in result.measured), default=0)
     parts = []
@@ -128,14 +132,18 @@ def _not_measured(result: RunResult) -> list[str]:
 
 
 def running_elsewhere(manifest: dict[str, Any]) -> list[str]:
-    """Return the targets that the run neither started nor stopped."""
+    """Return the names of the externally managed deployments, which the benchmark
+    measured but did not start or stop.
+    """
     texts = manifest.get("target_texts", manifest["targets"])
     named = zip(manifest["targets"], texts, strict=False)
     return [name for name, text in named if "=" in text]
 
 
 def remote_generators(manifest: dict[str, Any]) -> dict[str, Any] | None:
-    """Return the load generators of a run, if they ran on other machines."""
+    """Return the run manifest's entry on the load generators if they ran on other
+    machines, else None.
+    """
     pool: dict[str, Any] | None = manifest.get("generators")
     return pool if pool is not None and pool["where"] == ELSEWHERE else None
 
@@ -163,7 +171,9 @@ def _left_out(result: RunResult) -> Iterator[str]:
 
 
 def remarks(result: RunResult) -> list[str]:
-    """Describe competing machine load and the CPU cost of reads and verification."""
+    """Return caveats on other programs that competed for the CPU, and on the CPU cost
+    of catalogue reads and of client-side verification.
+    """
     lines, reads = [], []
     for target in result.measured:
         if busy := [trial.busy for trial in target.trials if _was_busy(trial)]:
@@ -204,7 +214,9 @@ def _signs(busy: Busy) -> str:
 
 
 def _of_targets(result: RunResult) -> list[str]:
-    """Return the caveats of individual targets, grouping those that share one."""
+    """Return the caveats that concern individual deployments. Deployments with the same
+    caveat share one line.
+    """
     names: dict[str, dict[str, None]] = {}
     for target in result.measured:
         shown = target.shown
@@ -280,7 +292,9 @@ def _chance(result: RunResult) -> Iterator[str]:
 
 
 def scheduling_sentence(result: RunResult) -> str:
-    """Describe the generators' scheduling policy and, for a pool, its clock offsets."""
+    """Describe the load generators' CPU scheduling policy. If the run used a pool of
+    generators, also describe their clock offsets.
+    """
     trials = [trial for target in result.measured for trial in target.trials]
     names = {str(t.facts.get("generator_scheduling", "unknown")) for t in trials}
     text = f"Scheduling policy of the load generator: {listed(sorted(names))}."
@@ -297,7 +311,9 @@ def scheduling_sentence(result: RunResult) -> str:
 
 
 def calibration_sentence(result: RunResult) -> str:
-    """Return the client's own maximum rate, and how much of it the trials needed."""
+    """Describe the highest request rate that the load generator can produce, and what
+    fraction of that rate the busiest trial needed.
+    """
     found = result.manifest.get("calibration")
     if found is None:
         return "The load generator's client was not calibrated in this run."

@@ -4,9 +4,10 @@
     publish(result, Path("docs/results"))
     print("\\n".join(summary_lines(result)))
 
-All three open with the same sentence, table and limits. The HTML page fetches nothing.
-A published page is computed only from the results, scenario and manifest beside it;
-raw samples stay in the run's folder, because they are too large for a repository.
+All three formats open with the same sentence, table and caveats. The HTML page loads
+no external resources. The Markdown page is generated only from the results, scenario
+and manifest files published with it. Raw samples are not published, because they are
+too large for a repository.
 """
 
 import json
@@ -77,7 +78,9 @@ def title_of(result: RunResult) -> str:
 
 
 def headline_charts(result: RunResult) -> list[Chart]:
-    """Return the charts of the first screen; each has its `svg` and `file` name."""
+    """Return the charts at the top of the report. Each is also available as a
+    standalone image, through its `svg` and `file` attributes.
+    """
     return [chart for chart in (knee_chart(result), fault_chart(result)) if chart]
 
 
@@ -136,7 +139,9 @@ def write_page(result: RunResult, path: Path) -> Path:
 
 
 def _advice_attributes(result: RunResult) -> str:
-    """Return the recommendation as `data-` attributes, independent of its wording."""
+    """Return the recommendation as HTML `data-` attributes, so that programs can read
+    it without parsing the report's text.
+    """
     if result.is_abridged or is_smoke_run(result):
         return ""
     advice = advice_of(result)
@@ -186,13 +191,18 @@ def _badges(result: RunResult) -> str:
 
 
 def publish(result: RunResult, folder: Path) -> Path:
-    """Write the data files, and the page and charts that follow from them. Returns the
-    page's path. Results that were already published are copied, never rewritten."""
+    """Publish a run's results in `folder`: the data files, and a Markdown page and
+    charts generated from those files. Return the page's path.
+
+    If `result` was itself read from published files, its results are copied rather than
+    recomputed.
+    """
     folder.mkdir(parents=True, exist_ok=True)
     had_page = is_published(folder)
     if folder.resolve() != result.folder.resolve():
         for name in (MANIFEST, "scenario.toml", FIGURES, RESULTS, COST_FILE):
-            # A file left by an earlier run would be taken for this run's.
+            # Delete the previously published file first. If this run has no such file,
+            # the old one would be mistaken for part of this run.
             if had_page:
                 (folder / name).unlink(missing_ok=True)
             if (result.folder / name).is_file():

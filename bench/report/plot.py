@@ -1,7 +1,8 @@
 """Draws plots as SVG, either inline in a web page or as standalone files.
 
-Plots fit any width and follow the reader's light or dark theme without a script. Shapes
-are in an inner SVG that is stretched, and text is in the outer one, which is not.
+Plots fit any width and follow the reader's light or dark theme, without JavaScript.
+Shapes are drawn in an inner `<svg>` element that stretches to fit. Text is drawn in the
+outer element, so that it is not distorted.
 """
 
 import math
@@ -40,8 +41,8 @@ class Axis:
 
 
 def linear(title: str, values: Iterable[float], low: float | None = 0.0) -> Axis:
-    """Return a linear axis with round ticks. If `low` is None, it starts at the
-    minimum.
+    """Return a linear axis for `values`, with ticks at round numbers. The axis starts
+    at `low`, or at the smallest value if `low` is None.
     """
     found = [*values] or [0.0, 1.0]
     low = min(found) if low is None else low
@@ -56,7 +57,9 @@ def linear(title: str, values: Iterable[float], low: float | None = 0.0) -> Axis
 
 
 def logarithmic(title: str, values: Iterable[float]) -> Axis:
-    """Return a logarithmic axis whose tick labels are written out in full."""
+    """Return a logarithmic axis for `values`, labelled with plain numbers such as
+    1,000.
+    """
     found = [value for value in values if value > 0] or [1.0, 10.0]
     low, high = min(found) / 1.3, max(found) * 1.3
     digits = (1, 2, 5) if high / low < 500 else (1,)
@@ -83,7 +86,9 @@ class Plot:
         dots: float = 0,
         dashed: bool = False,
     ) -> None:
-        """Join points with a line; `dots` is the size of a dot on each."""
+        """Connect the points with a line. If `dots` is not 0, also draw a dot of that
+        size at each point.
+        """
         path = "L".join(map(self._place, points))
         look = (
             'stroke-width="1.5" stroke-dasharray="5 4"'
@@ -184,12 +189,16 @@ def _text(
 
 
 def stacked_html(plots: Sequence[Plot], colours: Mapping[str, str]) -> str:
-    """Return plots that share the x axis of the last one, for a web page."""
+    """Return HTML for plots stacked vertically. Only the bottom plot shows the x
+    axis.
+    """
     return legend(colours) + "".join(p.html(has_x=p is plots[-1]) for p in plots)
 
 
 def stacked_svg(title: str, plots: Sequence[Plot], colours: Mapping[str, str]) -> str:
-    """Return plots that share the x axis of the last one, as a standalone SVG file."""
+    """Return a standalone SVG file with plots stacked vertically. Only the bottom plot
+    shows the x axis.
+    """
     parts = [
         f'<text x="12" y="22" font-size="14" font-weight="600">{escape(title)}</text>'
     ]

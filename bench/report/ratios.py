@@ -1,4 +1,6 @@
-"""Ratios between targets, formed only at loads that offer both the same rate."""
+"""Computes ratios between the metrics of two benchmarked deployments. Ratios are formed
+only at load levels where both deployments received the same request rate.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -18,12 +20,16 @@ FINDINGS = {finding: finding.value for finding in Finding} | {
     Finding.UNDISTINGUISHED: "not significant",
     Finding.TOO_FEW_TRIALS: "too few trials",
 }
-"""The report's wording of each finding. `figures.json` keeps the enum's values."""
+"""The report's wording for each outcome of a statistical comparison. `figures.json`
+uses the values of the `Finding` enum instead.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """One metric of two targets at one load; the ratio is left over right."""
+    """A comparison of one metric between two deployments at one load level. The ratio
+    is the value of `left` divided by the value of `right`.
+    """
 
     load: str
     metric: Metric
@@ -36,7 +42,7 @@ class Pair:
 def pair_of(
     result: RunResult, load: str, metric: Metric, sides: tuple[str, str]
 ) -> Pair:
-    """Compare one metric of two targets, given by name."""
+    """Compare one metric of the two deployments named in `sides`."""
     by_name = {target.name: target for target in result.targets}
     left, right = by_name[sides[0]], by_name[sides[1]]
     ours, theirs = values_of(left.at(load), metric), values_of(right.at(load), metric)
@@ -46,8 +52,10 @@ def pair_of(
 
 
 def pairs(result: RunResult) -> Iterator[Pair]:
-    """Yield every metric that two targets have at a shared load, the later target over
-    the earlier one."""
+    """Yield a comparison for every pair of deployments, every metric and every load
+    level that they share. In each ratio, the deployment that is listed later is the
+    numerator.
+    """
     for load in result.shared_loads:
         for right, left in combinations(result.measured, 2):
             for metric in METRICS:

@@ -1,4 +1,4 @@
-"""The details of a report below its first screen, as sections in reading order."""
+"""Builds the detail sections of a benchmark report, which follow its summary."""
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
@@ -67,13 +67,17 @@ QUESTION = (
     "an order, and it gives that only if its validators have independent operators."
 )
 OWN = "load generator: "
-CORES = "cores"  # the key in a descriptor's `software` for its core limit
+# The key under which `Descriptor.software` states how many CPU cores a deployment may
+# use.
+CORES = "cores"
 FEWER = {"single": "1", "database": "1 each for web and database"}
-"""The cores of small topologies in runs whose descriptors do not state them."""
+"""The CPU cores available to the smallest deployments. Used for runs whose deployment
+descriptors do not record the number.
+"""
 
 
 def sections_of(result: RunResult) -> list[Section]:
-    """Return the sections that follow the first screen."""
+    """Return the report's detail sections, in reading order."""
     if result.is_abridged:
         return [_sweep(result), _medians(result), _costs(result)]
     further = limits_of(result)[len(main_limits(result)) :]
@@ -95,7 +99,9 @@ def sections_of(result: RunResult) -> list[Section]:
 
 
 def _setting(result: RunResult) -> Table:
-    """Return a table of the cores available and used, as medians at the first load."""
+    """Return a table of the CPU cores available to and used by each deployment. Usage
+    is the median over the trials at the first load level.
+    """
     rows: list[Row] = []
     for target in result.measured:
         trials = target.at(result.load_names[0]) or [target.shown]
@@ -132,7 +138,9 @@ def _middle(values: Iterable[float | None]) -> str:
 
 
 def unserved_of(target: TargetResult) -> list[Failure]:
-    """Merge the failures of a target's trials, keeping those of invalid ones apart."""
+    """Sum the failed operations of a deployment's trials by reason. Failures in invalid
+    trials are counted separately.
+    """
     return added_up(
         failure
         if all(gate.holds for gate in trial.gates)
@@ -320,7 +328,9 @@ def _sweep(result: RunResult) -> Section:
 
 
 def _medians(result: RunResult) -> Section:
-    """Return the section with every metric at every load, and the targets' ratios."""
+    """Return the section with every metric at every load level, and the ratios between
+    the deployments.
+    """
     rows: list[Row] = []
     for load in loads_of(result.scenario):
         trials = [target.at(load.name) for target in result.measured]
@@ -401,7 +411,9 @@ def _costs(result: RunResult) -> Section:
 
 
 def count_cell(verdicts: Sequence[OrderVerdict | None], kind: str) -> Cell:
-    """Return the number of orders with one kind of error in all trials."""
+    """Return a table cell with the number of orders that have the error `kind` (such as
+    "lost"), summed over all trials.
+    """
     if None in verdicts:
         return Cell("not read back", None, "bad")
     return _count(sum(len(getattr(verdict, kind)) for verdict in verdicts))
@@ -437,8 +449,9 @@ def _orders(result: RunResult) -> Section:
 
 
 def _check_table(result: RunResult) -> Table:
-    """Return a table of all checks, with details from the last trial that failed each,
-    or else from the last trial.
+    """Return a table of the correctness checks and their results. The details of a
+    check come from the last trial in which it failed, or from the last trial if it
+    never failed.
     """
     rows: list[Row] = []
     for target in result.measured:
@@ -585,7 +598,9 @@ for (const place of document.querySelectorAll("[data-map]"))
 
 
 def places_section(result: RunResult) -> Section:
-    """Return the section on latency by region, which is empty without sites."""
+    """Return the section on latency by region. It is empty if the scenario defines no
+    regions.
+    """
     if not result.scenario.sites:
         return Section(PLACES, [])
     table = places_table(result)
@@ -598,7 +613,9 @@ def places_section(result: RunResult) -> Section:
 
 
 def standing_lines(result: RunResult) -> list[str]:
-    """Return one line per target that explains its placement over the sites."""
+    """Return one line per deployment that explains which regions its components run
+    in.
+    """
     return [f"{target.name}: {plan.why}" for target, _, plan in _placed(result)]
 
 
@@ -648,7 +665,9 @@ def place_lines(result: RunResult) -> list[str]:
 def _wait_ms(
     result: RunResult, target: TargetResult, site: int, wait: str = "order_ms"
 ) -> float | None:
-    """Return a site's median latency over the valid trials at the first load."""
+    """Return the median latency of clients in one region, over the valid trials at the
+    first load level.
+    """
     trials = target.at(result.load_names[0]) or [target.shown]
     waits = [getattr(trial.places[site], wait) for trial in trials if trial.places]
     known = [ms for ms in waits if ms is not None]
@@ -667,7 +686,9 @@ def _served(target: TargetResult, site: int) -> Cell:
 
 
 def _map(result: RunResult, table: Table) -> Chart:
-    """Return a map of each target's sites, drawn as on the live page."""
+    """Return a map for each deployment that shows its regions and their order
+    latency.
+    """
     from chandlery.common.pages import one_script
 
     script = one_script(files("chandlery.bench.live") / "static", "map.js")

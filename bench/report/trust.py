@@ -1,10 +1,10 @@
-"""Describes whom a target's users must trust, and which failures it tolerates.
+"""Describes whom a deployment's users must trust, and which failures it tolerates.
 
-A quorum is two thirds of the n validators, rounded up. Two quorums share at least 2 *
-quorum - n validators, which is how many must collude to finalize conflicting blocks.
-Nothing becomes final without a quorum, so n - quorum + 1 validators can halt the chain
-or censor an order. QBFT tolerates fewer than n / 3 Byzantine validators, so three or
-fewer validators tolerate none.
+On a chain with n validators, a quorum is two thirds of n, rounded up. Any two quorums
+overlap in at least (2 * quorum - n) validators, so that many must collude to finalize
+conflicting blocks. No block becomes final without a quorum, so (n - quorum + 1)
+validators can halt the chain or censor an order. QBFT tolerates fewer than n / 3
+Byzantine validators, so a chain with three or fewer validators tolerates none.
 """
 
 from collections import Counter
@@ -15,7 +15,8 @@ from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.document import Table, listed
 from chandlery.bench.results.descriptor import Descriptor
 
-# Without a cache, reads go to the database, so losing it only slows the shop.
+# Roles that are not a single point of failure even with one instance. If the cache
+# fails, reads go to the database and are only slower.
 SPARABLE = ("cache",)
 UNKNOWN = "unknown"
 
@@ -50,7 +51,9 @@ def quorum(validators: int) -> int:
 
 
 def colluders_needed(validators: int) -> tuple[int, int]:
-    """Return how many validators it takes to halt the chain, and to fork it."""
+    """Return the number of colluding validators needed to halt the chain, and the
+    number needed to fork it.
+    """
     return validators - quorum(validators) + 1, 2 * quorum(validators) - validators
 
 
