@@ -1,1 +1,1 @@
-"""The live page, which shows a run in a browser while it is in progress."""
+"""The live page, which shows a benchmark run in a browser while it is in progress."""

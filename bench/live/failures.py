@@ -1,4 +1,4 @@
-"""Logs failed background work, and keeps a sentence about it for the page.
+"""Logs errors in background tasks, and keeps a message about each for the web page.
 
     failures = Failures()
     failures.watch(asyncio.create_task(count()), "Counting the orders")
@@ -6,8 +6,8 @@
         ...
     failures.shown  # "Counting the orders failed: the shop does not answer."
 
-With a folder, the sentence is also written to a file there, so that a page served by
-another process can show it (`failures_in`).
+If `Failures` is given a folder, it also writes the messages to a file there. Another
+process can read that file with `failures_in`.
 """
 
 import asyncio
@@ -35,7 +35,9 @@ class Failures:
         return " ".join(self._sentences.values())
 
     def report(self, work: str, error: BaseException) -> None:
-        """Log the error with its traceback, unless it only repeats the last one."""
+        """Record that the task named `work` failed, and log the error with its
+        traceback. Nothing is logged if the task's previous error had the same message.
+        """
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         sentence = f"{work} failed: {str(error).rstrip('.') or type(error).__name__}."
@@ -48,7 +50,10 @@ class Failures:
 
     @contextmanager
     def caught(self, work: str) -> Iterator[None]:
-        """Report an exception instead of raising it. Success withdraws the report."""
+        """Catch any exception in the `with` block, and record it as a failure of the
+        task named `work`. If the block succeeds, clear that task's earlier error
+        message.
+        """
         try:
             yield
         except Exception as error:
@@ -57,7 +62,9 @@ class Failures:
             self._sentences.pop(work, None)
 
     def watch(self, task: asyncio.Task[Any], work: str) -> None:
-        """Report the task's exception if it ends with one."""
+        """If `task` ends with an exception, record it as a failure under the name
+        `work`.
+        """
 
         def on_done(_: object) -> None:
             if not task.cancelled() and (error := task.exception()) is not None:

@@ -1,14 +1,15 @@
-"""Observes a running target for `static/picture.js`, and applies clicks on components.
+"""Collects the data for a running deployment's diagram, and injects faults on request.
 
     async with Observer(descriptor) as observer:  # the content of `descriptor.json`
         state = await observer.state()  # about once a second
         state["shoppers"] = shoppers.drawn()
         await observer.act("db1", "kill")
 
-Component states come from the target's supervisor, and link traffic from the kernel's
-counters. The leader is the primary that Patroni reports or, on a chain, the proposer of
-the latest block. A component can be partitioned if it has a cgroup
-(`CHANDLERY_CGROUP`), or if the caller provides a `split` function.
+`static/picture.js` draws the diagram. Component states come from the deployment's
+supervisor process, and link traffic from the kernel's TCP counters. The leader is the
+primary database that Patroni reports or, on a chain, the proposer of the latest block.
+A component can be partitioned from the network if it has a cgroup (`CHANDLERY_CGROUP`),
+or if the caller provides a `split` function.
 """
 
 import asyncio
@@ -41,7 +42,8 @@ ASK_TIMEOUT_S = 1.0
 START_TIMEOUT_S = 60.0
 REFUSED_WITHIN_S = 0.3
 STANDING_EVERY_S = 1.0
-IDLE_AFTER_S = 2.5  # a component whose CPU time has not changed for this long is idle
+# A component counts as idle if its CPU time has not changed for this many seconds.
+IDLE_AFTER_S = 2.5
 BEHIND_BLOCKS = 5
 STATES = {"running": "up", "paused": "frozen", "starting": "starting"}
 CAN = {
@@ -60,21 +62,25 @@ NEWEST_BLOCK = {
 
 
 Split = Callable[[Collection[str]], Awaitable[None]]
-"""A function that partitions these components from all others, after healing any
-earlier partition.
+"""A function that heals any earlier network partition, and then partitions the named
+components from all the others.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """The current leader, and the nodes that lag behind the others."""
+    """The current leader (primary database or latest block proposer), and the nodes
+    whose chain lags behind the others.
+    """
 
     leader: str | None = None
     behind: frozenset[str] = frozenset()
 
 
 class Observer:
-    """An observer of one target, whose components may fail or restart at any time."""
+    """Watches the components of one running deployment, which may fail or restart at
+    any time.
+    """
 
     def __init__(
         self,
@@ -83,9 +89,13 @@ class Observer:
         split: Split | None = None,
         failures: Failures | None = None,
     ) -> None:
-        """`cgroups` is the folder of the components' cgroups, through which a component
-        is isolated completely. With `split`, customers still reach it. `failures`
-        receives the errors of actions that outlast their request.
+        """Create an observer for the deployment that `descriptor` describes.
+
+        Network partitions need either `cgroups` or `split`. `cgroups` is the folder of
+        the components' cgroups, which can block all of a component's traffic. The
+        function `split` only separates components from each other, so customers can
+        still reach them. `failures` records the errors of actions that fail after `act`
+        has returned.
         """
         self._failures = failures or Failures()
         self._descriptor, self._drawing = descriptor, drawing_of(descriptor)
@@ -110,7 +120,9 @@ class Observer:
         await self.close()
 
     async def close(self) -> None:
-        """Remove cgroup partitions and close all connections."""
+        """Heal any network partitions made through cgroups, and close all
+        connections.
+        """
         if self._cgroups is not None:
             self._cgroups.close()
         for task in self._acting:
@@ -120,14 +132,16 @@ class Observer:
         await self._control.close()
 
     async def state(self) -> dict[str, Any]:
-        """Return the target's diagram without customer counts. It has no components
-        while the target starts or stops.
+        """Return the diagram data: the deployment's components and links, but not the
+        customer counts. The list of components is empty while the deployment starts or
+        stops.
         """
         try:
             async with asyncio.timeout(ASK_TIMEOUT_S):
                 self.components = await self._control.components(sampled=False)
         except TimeoutError:
-            pass  # the machine is busy, so keep the last known states
+            # The supervisor is slow to respond. Keep the last known component states.
+            pass
         except ControlError:
             self.components = []
         components = self.components
@@ -143,8 +157,11 @@ class Observer:
         }
 
     async def act(self, part: str, action: str) -> None:
-        """Kill, pause, resume, restart, cut or join a component. A slow action
-        continues in the background. Raises BenchError.
+        """Apply an action to a component: "kill", "pause", "resume", "restart", "cut"
+        (partition it from the network) or "join" (reconnect it).
+
+        A slow action continues in the background after this method returns. Raises
+        BenchError.
         """
         if action in ("cut", "join"):
             await self._set_cut(part, action == "cut")
@@ -205,8 +222,8 @@ class Observer:
         }
 
     def _busy(self, component: ComponentState) -> float:
-        """Return a component's CPU use in cores, capped at 1. The supervisor samples it
-        every two seconds.
+        """Return a component's recent CPU use in cores, capped at 1. The supervisor
+        updates the underlying CPU time only every two seconds.
         """
         now_s, used_s = time.monotonic(), component.cpu_seconds
         then_s, before_s, busy = self._cpu.get(component.name, (now_s, used_s, 0.0))
@@ -254,8 +271,11 @@ class Observer:
             return {}
 
     def _links(self, components: Sequence[ComponentState]) -> list[dict[str, Any]]:
-        """Return the diagram's links, including replication links, with their message
-        rates. `per_s` is None for Unix sockets, UDP and systems other than Linux.
+        """Return the links between components, including database replication links.
+
+        Each link's `per_s` is its number of messages per second. It is None where the
+        rate cannot be measured: for Unix sockets, for UDP, and on systems other than
+        Linux.
         """
         leader = self._standing.leader
         databases = [one.name for one in components if one.role == "database"]
@@ -273,7 +293,9 @@ class Observer:
 
 
 def listeners_of(descriptor: Mapping[str, Any]) -> dict[Address, str]:
-    """Return the component that listens on each address of a descriptor."""
+    """Map each (host, port) in a deployment's descriptor to the name of the component
+    that listens there.
+    """
     found = {link["address"]: link["to"] for link in descriptor["links"]}
     for endpoint in descriptor["endpoints"]:
         found[urlsplit(endpoint["url"]).netloc] = endpoint["component"]

@@ -1,11 +1,12 @@
-"""Shows each site's order latency on the live page, and partitions sites on a click.
+"""Shows order latency by region on the live page, and partitions regions on request.
 
     places_now(trial, shoppers, picture)  # the data for `static/map.js`
     async with breaking_places(trial, injector, show):  # in the benchmark's process
         ...
 
-Only the benchmark's process owns the relays between sites, so it polls the file in
-which the page's server records clicks.
+The benchmark's process controls the network links between the emulated regions (sites),
+but the page is served by another process. The page's server therefore writes each
+request to a file, and the benchmark's process polls that file.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ from chandlery.bench.workload.scenario import shard_of
 
 POLL_S = 0.2
 LATELY_S = 20.0
-NEWEST = 5  # the latest orders per site from which the median is taken
+NEWEST = 5  # A region's median latency is computed from this many of its latest orders.
 CUT = "partition"
 CLICKS = ("cut", "join")
 
@@ -41,12 +42,14 @@ CLICKS = ("cut", "join")
 def places_now(
     trial: Path, shoppers: Shoppers, picture: dict[str, Any]
 ) -> list[dict[str, Any]]:
-    """Return each site with its active fault and order latency, and mark the components
-    of partitioned sites in `picture`.
+    """Return each region with its active fault and its order latency. Also update the
+    diagram data `picture` to show the components of partitioned regions as
+    disconnected.
     """
     places: list[dict[str, Any]] = read_json(trial / PLACES)
     now: dict[str, Any] = {}
-    with suppress(BenchError):  # the file exists only during the load
+    # The file exists only while the load generator is running.
+    with suppress(BenchError):
         now = read_json(trial / NOW)
     faults = {place: kind for kind, place in now.get("faults", ())}
     told = _waits(shoppers, now.get("buying", ()), len(places))
@@ -59,8 +62,11 @@ def places_now(
 def _waits(
     shoppers: Shoppers, buying: Sequence[tuple[int, int]], count: int
 ) -> Iterator[dict[str, Any]]:
-    """Yield each site's median latency of its latest orders, or the age of its oldest
-    pending order if that is noticeably longer.
+    """Yield the order latency to display for each region.
+
+    Normally this is the median latency of the region's latest orders. If a pending
+    order has already waited longer than both that median and `NOTICED_S`, its waiting
+    time is shown instead.
     """
     got_s: list[list[float]] = [[] for _ in range(count)]
     for one in shoppers.orders_since(shoppers.now_s - LATELY_S):
@@ -79,8 +85,9 @@ def _waits(
 
 
 def _cut_off(picture: dict[str, Any], places: Sequence[dict[str, Any]]) -> None:
-    """Mark the components of partitioned sites, and their links to other sites, as
-    cut."""
+    """In the diagram data, mark as disconnected the components of partitioned regions
+    and their links to other regions.
+    """
     at = {part["id"]: place["name"] for place in places for part in place["holds"]}
     dark = {place["name"] for place in places if place["fault"] == CUT}
     for part in picture["parts"]:
@@ -92,7 +99,9 @@ def _cut_off(picture: dict[str, Any], places: Sequence[dict[str, Any]]) -> None:
 
 
 def check_click(trial: Path, place: str, action: str) -> None:
-    """Raise BenchError if an action cannot be applied to a site."""
+    """Raise BenchError if the user cannot partition ("cut") or reconnect ("join") this
+    region now.
+    """
     if action not in CLICKS:
         raise BenchError(f"{place} is a site: it accepts only {' or '.join(CLICKS)}")
     if (trial / WHOLE).exists():
@@ -102,7 +111,9 @@ def check_click(trial: Path, place: str, action: str) -> None:
 
 
 def _cut_by_hand(trial: Path) -> set[str]:
-    """Return the components and sites whose latest click was "cut"."""
+    """Return the components and regions that the user has partitioned from the live
+    page and not yet reconnected.
+    """
     last = {line["part"]: line["action"] for line in read_lines(trial / BY_HAND)}
     return {part for part, action in last.items() if action == "cut"}
 
@@ -111,8 +122,8 @@ def _cut_by_hand(trial: Path) -> set[str]:
 async def breaking_places(
     trial: Path, injector: Callable[[], FaultInjector], show: Callable[[], None]
 ) -> AsyncIterator[None]:
-    """Partition and rejoin sites as the live page requests, calling `show` after each
-    change. All partitions are healed when the block ends.
+    """Partition and reconnect regions as the user requests on the live page, and call
+    `show` after each change. All partitions are healed when the `with` block ends.
     """
     following = asyncio.create_task(_follow(trial, injector, show))
     Failures(trial).watch(following, "Cutting off a site")

@@ -1,12 +1,13 @@
-"""Serves a run's live page: `python -m chandlery.bench.live.server FOLDER`.
+"""Serves a benchmark run's live page: `python -m chandlery.bench.live.server FOLDER`.
 
-The server prints its address and exits when its standard input closes, so it never
-outlives the run that started it (`shown_live`).
+The server prints its URL, and exits when its standard input closes. It therefore never
+outlives the benchmark process that started it (see `shown_live`).
 
-The page shows the customers' experience second by second. The server reads samples as
-they are appended, gets component states from the targets' supervisors, and forwards
-clicks to them. Each click is recorded in the trial's folder, which invalidates the
-trial as a measurement.
+The page shows orders and failed requests second by second. The server reads these from
+the sample files as they grow. It gets component states from each deployment's
+supervisor process, and forwards the user's actions (such as killing a component) to
+that supervisor. Each action is recorded in the trial's folder, and makes the trial
+invalid as a measurement.
 """
 
 import asyncio
@@ -44,7 +45,7 @@ SHOWN_S = 60
 ACTIONS = ("kill", "pause", "resume", "restart", "cut", "join")
 WITHOUT_SHOPPERS = {"waiting": "Comes later.", "done": "Measured."}
 BROKEN = ("down", "frozen", "cut")
-LOOKED_EVERY_S = 1.0  # the longest polling interval of an open page
+LOOKED_EVERY_S = 1.0  # An open page polls the server at least this often.
 NO_PAGE = "the live page did not start; the run continues without it"
 RATE = "rate.json"
 HOST = "127.0.0.1"
@@ -62,7 +63,9 @@ TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
 
 
 class WatchedTarget:
-    """The live view of one target's latest trial."""
+    """Collects the live page's data for the latest trial of one benchmarked
+    deployment.
+    """
 
     def __init__(self, run: RunFolder, name: str) -> None:
         self.name = name
@@ -76,11 +79,13 @@ class WatchedTarget:
         self._broken_s: float | None = None
         self._facts: dict[str, Any] = {}
         self._failures = Failures()
-        # empty unless the target has several sites
+        # The deployment's regions. Empty unless it spans several regions.
         self._places: list[dict[str, Any]] = []
 
     async def refresh(self) -> None:
-        """Read new samples, and connect to the target's current supervisor."""
+        """Read new request samples, and reconnect if the deployment has a new
+        supervisor process.
+        """
         trials = self._run.numbered(self.name, TRIAL)
         newest = trials[-1][1] if trials else None
         if newest is not None and newest != self._trial:
@@ -156,13 +161,16 @@ class WatchedTarget:
         }
 
     def _failure(self) -> str:
-        """Return the failure messages of this process and of the load's process."""
+        """Return the error messages of background tasks, from both this process and the
+        process that generates the load.
+        """
         elsewhere = "" if self._trial is None else failures_in(self._trial)
         return f"{self._failures.shown} {elsewhere}".strip()
 
     def _look_at_places(self, picture: dict[str, Any]) -> None:
-        """Update the sites, and mark the components of partitioned ones in
-        `picture`."""
+        """Refresh each region's latency and fault, and mark the components of
+        partitioned regions in the diagram data `picture`.
+        """
         if self._trial is not None and (self._trial / PLACES).exists():
             from chandlery.bench.live.places import places_now
 
@@ -182,13 +190,16 @@ class WatchedTarget:
                 continue
             change = {"second": int(now_s), "part": part["label"], "state": state}
             self._changes.append(change)
-            # A further failure during an outage counts as part of that outage.
+            # If an outage is already in progress, keep its start time when another
+            # component fails.
             if is_broken and not (self._broken_s and self._shoppers.is_stuck):
                 self._broken_s = now_s - LOOKED_EVERY_S
         self._states |= {part["id"]: part["state"] for part in parts}
 
     def by_hand(self) -> list[str]:
-        """Return the actions that were applied to this trial from the page."""
+        """Return the actions (such as "kill db1") that the user applied from the live
+        page during this trial.
+        """
         if self._trial is None or not (self._trial / BY_HAND).exists():
             return []
         lines = (self._trial / BY_HAND).read_bytes().splitlines()
@@ -212,12 +223,13 @@ class WatchedTarget:
             line = {"at": time.time(), "part": part, "action": action}
             with (self._trial / BY_HAND).open("ab") as file:
                 file.write(orjson.dumps(line, option=orjson.OPT_APPEND_NEWLINE))
-        if not is_place:  # site actions are applied by the benchmark's process
+        # The benchmark's process, not this one, partitions and reconnects regions.
+        if not is_place:
             await self._observer.act(part, action)
 
 
 class WatchedRun:
-    """The live view of all targets of a run."""
+    """Collects the live page's data for all deployments of a benchmark run."""
 
     def __init__(self, folder: Path) -> None:
         self._run = RunFolder(folder)
@@ -236,7 +248,9 @@ class WatchedRun:
         return state
 
     def let_in(self, per_s: float) -> None:
-        """Set an arena's arrival rate in sessions per second."""
+        """Set the rate at which simulated customers arrive in `chandlery arena`, in
+        sessions per second.
+        """
         if (self._run.path / RATE).exists():
             Rate(min(Rate.most, max(0.0, per_s))).write(self._run.path)
 
@@ -253,15 +267,21 @@ class WatchedRun:
         await self._targets[target].act(part, action)
 
     async def close(self) -> None:
-        """Disconnect from all targets and remove their cgroup partitions."""
+        """Disconnect from all deployments, and heal the network partitions made through
+        their cgroups.
+        """
         for target in self._targets.values():
             await target.close()
 
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """An arena's arrival rate in sessions per second, which the live page sets and the
-    load reads. Sessions are planned for the maximum rate, `most`.
+    """The rate at which simulated customers arrive in `chandlery arena`, in sessions
+    per second.
+
+    The live page writes the rate to a file, and the load generator reads it. The
+    generator schedules sessions at the maximum rate, `most`, and runs only the fraction
+    `share` of them.
     """
 
     per_s: float
@@ -269,7 +289,9 @@ class Rate:
 
     @property
     def share(self) -> float:
-        """The fraction of the planned sessions to admit."""
+        """The fraction of the scheduled sessions that must run to achieve the rate
+        `per_s`.
+        """
         return min(1.0, max(0.0, self.per_s / self.most))
 
     def write(self, folder: Path) -> None:
@@ -332,7 +354,9 @@ def make_app(folder: Path) -> web.Application:
 
 @web.middleware
 async def only_from_here(request: web.Request, handler: Any) -> web.StreamResponse:
-    """Refuse cross-origin actions, and requests for any host name but loopback."""
+    """Reject cross-origin POST requests, and any request whose Host header is not a
+    loopback name.
+    """
     own = f"http://{request.host}"
     if not request.host.startswith((f"{HOST}:", "localhost:")):
         raise web.HTTPForbidden
@@ -360,15 +384,17 @@ async def serve(folder: Path) -> None:
 
 
 def main() -> None:
-    """Serve the page at a low priority, so that it does not disturb the load."""
+    """Serve the page at a low CPU priority, so that it does not disturb the
+    measurement.
+    """
     os.nice(NICENESS)
     asyncio.run(serve(Path(sys.argv[1])))
 
 
 @asynccontextmanager
 async def shown_live(folder: Path, terminal: Terminal) -> AsyncIterator[None]:
-    """Serve the live page from a separate process and print its address. If the server
-    does not start, the run continues without it.
+    """Serve the live page from a separate process, and print its URL. If the server
+    does not start, the benchmark continues without the live page.
     """
     process = await asyncio.create_subprocess_exec(
         *(*PYTHON_MODULE, "chandlery.bench.live.server", str(folder)),
@@ -379,7 +405,8 @@ async def shown_live(folder: Path, terminal: Terminal) -> AsyncIterator[None]:
     assert process.stdin is not None
     assert process.stdout is not None
     try:
-        # Wait for the server first, because its startup would disturb a measurement.
+        # Wait until the server is up. Otherwise the CPU time of its startup would
+        # disturb the measurement.
         line = b""
         with suppress(TimeoutError):
             line = await asyncio.wait_for(process.stdout.readline(), READY_TIMEOUT_S)

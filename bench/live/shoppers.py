@@ -1,4 +1,4 @@
-"""Summarizes the experience of one target's customers from its growing sample files.
+"""Summarizes what the simulated customers experience while a benchmark trial runs.
 
     shoppers = Shoppers(folder)
     shoppers.read()
@@ -6,8 +6,9 @@
     shoppers.told(broken_s=61.0)  # "Nobody could buy for 20 s, and 85 gave up."
     shoppers.drawn(broken_s=61.0)  # the same counts, for the diagram
 
-Failed operations that the load generator itself sent late are ignored. Times are
-seconds since the start of the load.
+The data come from the trial's sample file, which grows during the trial. A failed
+request is ignored if the load generator sent it late, because the shop may not be to
+blame. Times are in seconds since the load started.
 """
 
 import time
@@ -32,11 +33,18 @@ from chandlery.bench.results.folder import (
 )
 
 BUY = "place_order"
-# Generator lag counts as latency up to ON_TIME_S. Beyond LATE_S, failures are ignored.
+# The load generator may send a request later than scheduled. At most `ON_TIME_S` of
+# that delay is counted as latency. If the delay exceeds `LATE_S` and the request fails,
+# the failure is ignored.
 ON_TIME_S, LATE_S = 0.01, 0.25
-NOTICED_S = 1.0  # customers do not notice a shorter wait
-OUTAGE_S = 3.0  # a shorter gap may be just one customer's failover
-CERTAIN_S = 2.0  # requests this long after a failure were certainly affected
+# Customers are assumed not to notice a wait of fewer seconds than this.
+NOTICED_S = 1.0
+# Minimum seconds without a successful order to count as an outage. A shorter gap may be
+# just one customer switching to another server.
+OUTAGE_S = 3.0
+# A request sent at least this many seconds after a fault is known to have been sent
+# while the fault was in effect.
+CERTAIN_S = 2.0
 RECENT_S = 5.0
 
 
@@ -57,12 +65,13 @@ class Answer:
 
 
 class Shoppers:
-    """The running statistics of one trial's customers."""
+    """Live statistics on the simulated customers of one benchmark trial."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._offset = 0
-        self._began_at: float | None = None  # in Unix time, while the load runs
+        # The Unix time at which the load started, or None while no load is running.
+        self._began_at: float | None = None
         self._waiting = self._came = 0
         self._buying_since_ns: int | None = None
         self._answers: list[Answer] = []
@@ -82,7 +91,8 @@ class Shoppers:
             for line in whole.splitlines():
                 self._take(orjson.loads(line))
         now = dict[str, Any]()
-        with suppress(BenchError):  # the file exists only during the load
+        # The file exists only while the load generator is running.
+        with suppress(BenchError):
             now = read_json(self._folder / NOW)
         self._began_at = now.get("began_at")
         self._waiting = now.get("waiting", 0)
@@ -109,28 +119,35 @@ class Shoppers:
 
     @property
     def now_s(self) -> float:
-        """The current time of the load, which advances even during an outage."""
+        """Seconds since the load started. While the load runs, this follows the wall
+        clock, so it advances even when no request completes.
+        """
         newest = max(self.sold_in.keys() | self.left_in.keys(), default=0)
         return newest if self._began_at is None else time.time() - self._began_at
 
     def counts(self) -> dict[str, int]:
-        """Return the numbers of sessions that were served, have waited over a second,
-        or gave up. `came` is their sum.
+        """Count the customer sessions that were served (`served`), that have been
+        waiting for over a second (`waiting`), and that gave up (`left`). `came` is the
+        total.
         """
         served, waiting = self._came - self.left, self._waiting
         came = self._came + waiting
         return {"came": came, "served": served, "waiting": waiting, "left": self.left}
 
     def drawn(self, broken_s: float | None = None) -> dict[str, int]:
-        """Return `counts` with two additions: the number of orders `bought`, and the
-        customers who gave up `earlier` than the period that `told` describes.
+        """Return the result of `counts` with two more entries for the diagram.
+
+        `bought` is the number of orders placed. `earlier` is the number of customers
+        who gave up before the fault at `broken_s` or, if that is None, before the last
+        few seconds.
         """
         lately = sum(not one.is_served for one in self._told_of(broken_s))
         return {**self.counts(), "bought": self.sold, "earlier": self.left - lately}
 
     def sells_since(self, broken_s: float) -> bool:
-        """Return whether an order succeeded that was certainly sent after the
-        failure."""
+        """Return whether any order succeeded that was sent at least `CERTAIN_S` seconds
+        after the fault at `broken_s`.
+        """
         return any(
             one.is_purchase and one.is_served
             for one in self._since(broken_s)
@@ -138,8 +155,11 @@ class Shoppers:
         )
 
     def outcome(self, broken_s: float) -> str:
-        """Classify the effect of a failure as "closed", "recovered", "harmed" (some
-        customers gave up) or "unharmed". Return "" while it is not yet known.
+        """Classify how the fault at `broken_s` affected customers.
+
+        The result is "closed" (an outage continues), "recovered" (an outage has ended),
+        "harmed" (no outage, but some customers gave up), "unharmed", or "" if the
+        effect is not yet known.
         """
         answers, sells = self._since(broken_s), self.sells_since(broken_s)
         longest_s, lasting_s = self._without_candles(answers, broken_s)
@@ -211,12 +231,14 @@ class Shoppers:
         if self._buying_since_ns is not None:
             asked_s = self._buying_since_ns / NS_PER_S
             tries.insert(0, Answer(asked_s, self.now_s, False, True))
-        # For each order, find the earliest start among it and those that ended later.
+        # `tries` is sorted newest first. For each order, compute the earliest start
+        # time among that order and all orders that ended after it.
         first_s = accumulate((one.asked_s for one in tries), min)
         longest_s = lasting_s = 0.0
         begun_s = last_s = since_s
         for one, asked_s in reversed([*zip(tries, first_s, strict=True)]):
-            if asked_s > last_s:  # no order was pending in between
+            # No order was pending for a while, so any outage starts anew.
+            if asked_s > last_s:
                 begun_s = asked_s
             lasting_s, last_s = one.ended_s - begun_s, one.ended_s
             longest_s = max(longest_s, lasting_s)

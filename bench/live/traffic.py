@@ -1,4 +1,4 @@
-"""Measures the message rates between a target's components from kernel counters.
+"""Measures message rates between a deployment's components, from kernel TCP counters.
 
     traffic = Traffic({("127.0.0.1", 5432): "db1"})
     traffic.look({"app1": (4711,)})  # {("app1", "db1"): 31.5}
@@ -33,16 +33,23 @@ ATTRIBUTE = struct.Struct("=HH")
 ID_AT, ID_BYTES, INODE_AT, ATTRIBUTES_AT = 4, 48, 68, 72
 MESSAGES_AT = 152  # the offset of data_segs_in and data_segs_out in tcp_info
 ANSWER_BYTES = 1 << 18
-TOGETHER = 64  # requests per batch, so that the responses fit the socket buffer
+# Netlink requests sent per batch. The limit keeps the responses within the socket's
+# receive buffer.
+TOGETHER = 64
 ANSWER_TIMEOUT_S = 1.0
-LOOK_EVERY_S = 0.4  # shorter intervals would give noisy rates
-SEARCH_EVERY_S = 3.0  # finding new connections scans all of the kernel's sockets
+# Minimum seconds between readings of the counters. Shorter intervals give noisy rates.
+LOOK_EVERY_S = 0.4
+# Seconds between searches for new connections. A search is costly, because it scans all
+# sockets in the kernel.
+SEARCH_EVERY_S = 3.0
 
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """The client end of a TCP connection to `target`, with its segments `sent` and
-    `got`. `key` is the socket id by which the kernel looks it up directly.
+    """The client end of a TCP connection to the address `target`.
+
+    `sent` and `got` count the data segments sent and received. `key` is the kernel's
+    socket id, which allows querying this connection without a scan of all sockets.
     """
 
     key: bytes
@@ -53,10 +60,12 @@ class Connection:
 
 
 class Traffic:
-    """A monitor of the connections to the given addresses."""
+    """Measures the message rates on TCP connections to a set of listening addresses."""
 
     def __init__(self, listeners: Mapping[Address, str], others: str = "") -> None:
-        """`others` is the name given to clients that are not components."""
+        """`listeners` maps each address to the component that listens on it. Traffic
+        from processes that belong to no component is reported under the name `others`.
+        """
         self._listeners = listeners
         self._others = others
         self._owners: dict[int, str] = {}
@@ -99,8 +108,8 @@ class Traffic:
 
 
 def ask_kernel(keys: Sequence[bytes], flags: int = 0) -> Iterator[Connection]:
-    """Yield the established IPv4 TCP connections with these keys or, with the flag
-    DUMPED, all of them. Raises OSError.
+    """Query the kernel for the established IPv4 TCP connections with the socket ids
+    `keys`. With `flags=DUMPED`, yield all such connections instead. Raises OSError.
     """
     if sys.platform != "linux":
         raise OSError("socket statistics need Linux")
