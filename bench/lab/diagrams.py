@@ -1,14 +1,14 @@
 """Builds sequence diagrams from logs, and draws them as text, Mermaid and SVG.
 
-Each step is a log entry, and a step without receivers is an event within one
-participant. Requests to servers are too numerous to draw, so for each operation and
-fault the diagram shows only the first failure and the first success afterwards.
+Each row of a diagram is a `Step`: a message, or an event within one participant. Client
+requests are too numerous to draw. For each fault and kind of request, a diagram
+therefore shows only the first failed request and the first successful one afterwards.
 
-Consensus messages are read from the validators' event logs. A node that runs with
-`log.events` writes every consensus event and effect as a line of JSON, with messages in
-their wire format: RLP of [code, [height, round, digest], signature, ...]. Only the
-code, these three fields and the sending peer are read. Signatures are not verified,
-since this is only for drawing.
+Consensus messages are read from the validators' event logs. A node with the setting
+`log.events` writes every input and output of its consensus engine as a line of JSON.
+Messages appear in their wire format: RLP of [code, [height, round, digest], signature,
+...]. Only the code, height, round, digest and sending peer are read. Signatures are not
+verified, because the messages are only drawn.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -35,7 +35,9 @@ FINAL = "has the block final"
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One message or event: time in seconds of the lesson, sender, receivers, label."""
+    """One row of a sequence diagram: a message from `source` to `targets`, or a local
+    event if there are no targets. `at_s` is in seconds since the lesson started.
+    """
 
     at_s: float
     source: str
@@ -44,8 +46,8 @@ class Step:
 
 
 def as_text(lanes: Sequence[str], steps: Sequence[Step]) -> list[str]:
-    """Draw the diagram as text, with time running downwards. `o` sends, `>` and `<`
-    receive, and `*` is an event within a participant.
+    """Draw a sequence diagram as text, with time running downwards. `o` marks a sender,
+    `>` and `<` mark receivers, and `*` marks an event within one participant.
     """
     names = [name[: LANE_WIDTH - 1].ljust(LANE_WIDTH) for name in lanes]
     lines = [(" " * 10 + "".join(names)).rstrip()]
@@ -141,7 +143,9 @@ _SVG_STYLE = (
 def write_diagram(
     folder: Path, lanes: Sequence[str], steps: Sequence[Step]
 ) -> list[str]:
-    """Write the diagram in three formats; returns its text form."""
+    """Write the diagram as text, Mermaid and SVG files, and return the lines of the
+    text.
+    """
     lines = as_text(lanes, steps)
     (folder / "sequence.txt").write_text("\n".join(lines) + "\n", encoding="utf-8")
     (folder / "sequence.mmd").write_text(as_mermaid(lanes, steps), encoding="utf-8")
@@ -149,7 +153,7 @@ def write_diagram(
     return lines
 
 
-# Diagrams of centralized shops
+# Diagrams of the shop that runs on PostgreSQL
 
 
 def steps_of_shop(
@@ -158,8 +162,8 @@ def steps_of_shop(
     spans: Sequence[tuple[float, float]],
     entrance: str,
 ) -> list[Step]:
-    """Return the diagram steps of a centralized shop. `spans` holds the start and end
-    of each fault, in seconds of the load.
+    """Return the sequence diagram's rows for the shop that runs on PostgreSQL. `spans`
+    holds the start and end of each fault, in seconds since the load started.
     """
     steps = [step for line in happened if (step := _step(line)) is not None]
     for operation in SHOWN:
@@ -169,7 +173,9 @@ def steps_of_shop(
 
 
 def lanes_of_shop(components: Sequence[str], entrance: str) -> list[str]:
-    """Return the participants: teacher, customers, entry point, other components."""
+    """Return the diagram's participants in order: the teacher (who injects the faults),
+    the customers, the server that they connect to, and the other servers.
+    """
     rest = [name for name in components if name != entrance]
     return [TEACHER, SHOPPERS, entrance, *rest]
 
@@ -193,8 +199,8 @@ def _step(line: dict[str, Any]) -> Step | None:
 def _around(
     records: Sequence[Record], operation: str, entrance: str, span: tuple[float, float]
 ) -> list[Step]:
-    """Return the steps for an operation's first failure during a fault, and for its
-    first success afterwards.
+    """Return two diagram rows for one kind of request: the first request that failed
+    during a fault, and the first that succeeded after the failures.
     """
     begun_ns, ended_ns = (int(at_s * NS_PER_S) for at_s in span)
     attempts = sorted(
@@ -257,11 +263,11 @@ def read_node_log(
         now_s = 0.0
         for line in lines:
             try:
-                # Up to a hundred thousand lines: orjson is fast, and rejects deeply
-                # nested input.
+                # The log can have 100,000 lines. orjson parses them quickly, and it
+                # also rejects deeply nested input.
                 entry = orjson.loads(line)
             except orjson.JSONDecodeError:
-                continue  # skip a line truncated by the seek or by a kill
+                continue  # The seek above, or killing the node, can truncate a line.
             if "at_ms" in entry:
                 now_s = entry["at_ms"] / 1000 - zero_s
             heard = log_entry(entry, node, names, now_s)
@@ -329,8 +335,8 @@ def _wire(wire: str) -> tuple[str, int, int, str] | None:
 
 
 def steps_of(heard: Sequence[LogEntry], heights: Sequence[int]) -> list[Step]:
-    """Return the diagram steps for these heights. A message to several receivers is one
-    step, at the time of its first arrival.
+    """Return the sequence diagram's rows for the given block heights. A message to
+    several nodes becomes one row, placed at the time when the first node received it.
     """
     messages: dict[tuple[str, str, int, int, str], list[LogEntry]] = {}
     steps = []
@@ -354,8 +360,12 @@ def steps_of(heard: Sequence[LogEntry], heights: Sequence[int]) -> list[Step]:
 
 @dataclass(frozen=True, slots=True)
 class FinalHeight:
-    """A height that became final: when the first node had it, in which round, and the
-    digests at all nodes (more than one means a fork)."""
+    """A block height that was finalized.
+
+    `at_s` is the time at which the first node finalized it, and `round` is the
+    consensus round. `digests` holds the block hashes that the nodes finalized; more
+    than one hash means that the chain forked.
+    """
 
     at_s: float
     round: int
@@ -363,7 +373,7 @@ class FinalHeight:
 
 
 def finals(heard: Sequence[LogEntry]) -> dict[int, FinalHeight]:
-    """Return every height that the logs show as final."""
+    """Return each block height that the nodes' logs show as finalized."""
     found: dict[int, FinalHeight] = {}
     for item in heard:
         if item.what == FINAL:

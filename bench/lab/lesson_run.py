@@ -1,12 +1,14 @@
-"""Runs a lesson and draws conclusions from its raw data.
+"""Runs a lesson and computes its results from the recorded data.
 
-On real processes, the data are the operations, events, node logs and a final audit. All
-figures and sentences follow from them, never from what was expected.
+Most lessons run real processes. Their data are the client requests, the supervisor's
+events, the node logs and a final audit of the stored orders. Every figure and sentence
+is computed from these data, never from the expected outcome.
 
-The lesson on equivocation uses `chandlery simulate`, which runs the real node code in
-virtual time with faults derived from a seed. It needs a seed whose faults include a
-validator that proposes two blocks per round, and keeps only that fault. SEED is such a
-seed; if the simulator's schedule changes, further seeds are tried.
+The lesson on equivocation uses `chandlery simulate` instead, which runs the real node
+code in virtual time with faults derived from a seed. The lesson needs a seed with the
+fault "a validator proposes two blocks per round", and disables the seed's other faults.
+`SEED` is such a seed. If a change to the simulator removes that fault from `SEED`,
+other seeds are tried.
 """
 
 import asyncio
@@ -55,7 +57,9 @@ HEADER = ["act", "operation", "did", "served", "of", "p99", "usual p99", "longes
 
 @dataclass(frozen=True, slots=True)
 class LessonRun:
-    """The raw data of a lesson. `acts` are its faults, without verdicts."""
+    """The raw data recorded during a lesson. `acts` lists the injected faults; their
+    effects have not been evaluated yet.
+    """
 
     descriptor: Descriptor
     operations: tuple[str, ...]
@@ -78,7 +82,7 @@ class Findings:
 
     @property
     def forked(self) -> list[int]:
-        """Heights with two final blocks."""
+        """The block heights at which two different blocks were finalized."""
         return [height for height, f in self.finals.items() if len(f.digests) > 1]
 
     @property
@@ -105,7 +109,9 @@ async def give(lesson: Lesson, folder: Path, progress: Progress) -> Account:
 
 
 async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> LessonRun:
-    """Start the target, inject each fault, audit the orders and stop the target."""
+    """Start the lesson's shop under load, inject each fault, check the stored orders,
+    and stop the shop.
+    """
     faults = {act.fault for act in lesson.acts}
     load = SteadyLoad(lesson.target, folder, LOAD_S_MAX, faults=faults)
     with event_logs():
@@ -142,7 +148,8 @@ async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> Lesson
         tuple(session.records),
         tuple(session.happened),
         audit,
-        # Nodes of a local network share the machine's monotonic clock.
+        # All nodes run on this machine, so their log times use the same monotonic clock
+        # as the load generator.
         tuple(
             _read_logs(session.descriptor, folder, session.clock.start_ns / NS_PER_S)
         ),
@@ -151,7 +158,9 @@ async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> Lesson
 
 @contextmanager
 def event_logs() -> Iterator[None]:
-    """Enable consensus event logs (`log.events`) for nodes started in the block."""
+    """Enable consensus event logs (`log.events`) for nodes that are started inside the
+    `with` block.
+    """
     before = os.environ.get(EVENTS_SETTING)
     os.environ[EVENTS_SETTING] = "true"
     try:
@@ -291,7 +300,9 @@ def as_json(course: LessonRun, found: Findings) -> dict[str, Any]:
 
 
 def diagram_of(course: LessonRun, found: Findings) -> tuple[list[str], list[Step]]:
-    """Return the diagram's participants and steps for a lesson on real processes."""
+    """Return the participants and rows of the sequence diagram for a lesson that ran on
+    real processes.
+    """
     names = [component.name for component in course.descriptor.components]
     if course.descriptor.world == "chain":
         heights = drawn_heights(course, found)
@@ -303,8 +314,11 @@ def diagram_of(course: LessonRun, found: Findings) -> tuple[list[str], list[Step
 
 
 def drawn_heights(course: LessonRun, found: Findings) -> list[int]:
-    """Return the heights to draw: the last before the first fault, and the first after
-    it that needed a round change (or else simply the first).
+    """Return the block heights to show in the sequence diagram.
+
+    One is the last block finalized before the first fault. The other is the first later
+    block that needed more than one consensus round, or the first later block if none
+    did.
     """
     begun_s = course.acts[0].begun_s
     peaceful = [h for h, f in found.finals.items() if f.at_s < begun_s]
@@ -335,12 +349,16 @@ LOG = "simulation.jsonl"
 
 @dataclass(frozen=True, slots=True)
 class EquivocationFindings:
-    """What the simulated network did about the equivocating validator."""
+    """The results of simulating a validator that proposes two different blocks in one
+    round.
+    """
 
     clean: bool
     heights: dict[int, FinalHeight]
-    double: dict[int, tuple[str, ...]]  # the digests that B proposed, by height
-    evidence_by: dict[str, int]  # the number of evidence records, by node
+    # By height, the hashes of the conflicting blocks that the faulty validator
+    # proposed.
+    double: dict[int, tuple[str, ...]]
+    evidence_by: dict[str, int]  # How many proofs of double signing each node recorded.
     heard: tuple[LogEntry, ...]
     told: dict[str, Any]
 
@@ -348,8 +366,9 @@ class EquivocationFindings:
 async def give_in_simulator(
     lesson: Lesson, folder: Path, progress: Progress
 ) -> Account:
-    """Run the equivocation lesson and return its results for presentation. The diagram
-    shows the first height with two proposals.
+    """Run the lesson in which a validator proposes two conflicting blocks, and return
+    its results for presentation. The diagram shows the first height at which that
+    happened.
     """
     found = await asyncio.to_thread(run_equivocation, folder)
     forked = any(len(final.digests) > 1 for final in found.heights.values())
@@ -365,14 +384,17 @@ async def give_in_simulator(
 
 
 def run_equivocation(folder: Path) -> EquivocationFindings:
-    """Run the simulation, and find the double proposals in its event log."""
+    """Simulate a validator that proposes two blocks per round, and find its conflicting
+    proposals in the event log.
+    """
     log = folder / LOG
     seed, position = find_seed()
     words = ["--seed", str(seed), "--keep", str(position), "--log", str(log)]
     told = _simulate(*words)[0]
     if told["schedule"] != [LIE]:
         raise BenchError(f"the simulator did not keep to '{LIE}': {told['schedule']}")
-    # The simulator's validators have readable addresses: a0a0.. is A, a1a1.. is B.
+    # The simulator gives its validators fixed addresses: A is a0a0...a0, B is
+    # a1a1...a1, and so on.
     names = {f"a{n}" * 20: name for n, name in enumerate(NAMES)}
     with log.open(encoding="utf-8") as lines:
         heard = read_simulation(lines, names)
@@ -387,8 +409,9 @@ def run_equivocation(folder: Path) -> EquivocationFindings:
 
 
 def find_seed() -> tuple[int, int]:
-    """Return a seed that schedules the equivocation, and the fault's position in that
-    schedule. Raises BenchError if there is none.
+    """Find a simulator seed whose faults include a validator that proposes two blocks
+    per round. Return the seed, and the index of that fault in the seed's list of
+    faults. Raises BenchError if no such seed is found.
     """
     for seed in (SEED, *range(SEEDS_MAX)):
         schedule = _simulate("--seed", str(seed))[0]["schedule"]
@@ -417,8 +440,8 @@ def _simulate(*words: str) -> list[dict[str, Any]]:
 
 
 def _double(heard: list[LogEntry]) -> dict[int, tuple[str, ...]]:
-    """Return the digests at each height where the faulty validator proposed several
-    blocks in one round.
+    """Return the hashes of the faulty validator's conflicting block proposals, by
+    height.
     """
     proposed: dict[tuple[int, int], dict[str, None]] = {}
     for item in heard:

@@ -1,10 +1,11 @@
 """`chandlery lab [LESSON]`: breaks the shop in short lessons and explains the effects.
 
-What a lesson says and breaks is written in `lessons.toml`; its results are computed
-from the measurement (see `lesson_run`).
+`lessons.toml` defines each lesson's texts and faults. The module `lesson_run` runs a
+lesson and computes its results from measurements.
 
-Exit codes: 0 the lesson was given and no invariant was violated; 1 an acknowledged
-order was lost or altered, or the chain forked; 2 no such lesson; 5 it could not be run.
+Exit codes: 0 if the lesson ran and no invariant was violated; 1 if an acknowledged
+order was lost or altered, or the chain forked; 2 if there is no such lesson; 5 if the
+lesson could not be run.
 """
 
 import argparse
@@ -74,7 +75,8 @@ def _entry(lesson: Lesson) -> dict[str, Any]:
 
 def _give(lesson: Lesson, folder: Path, as_json: bool) -> int:
     """Run a lesson, on real processes or in the simulator, and present it."""
-    # listing the lessons must work without the extras
+    # Import these here, so that listing the lessons works without the optional
+    # dependencies.
     from chandlery.bench.lab import lesson_run
     from chandlery.bench.session import run_loop
 

@@ -9,8 +9,11 @@ from chandlery.bench.lab.diagrams import Step
 
 @dataclass(frozen=True, slots=True)
 class Act:
-    """One fault: its target, and its minimum and maximum duration. `who` is a
-    component's name or a role ("primary")."""
+    """One fault that a lesson injects.
+
+    `who` is the component to break, by name or by role ("primary"). The fault lasts
+    between `hold_s` and `hold_s_max` seconds. `say` is printed when it starts.
+    """
 
     fault: str
     who: str
@@ -29,7 +32,9 @@ class Question:
 
 @dataclass(frozen=True, slots=True)
 class Lesson:
-    """One lesson. `target` is started for it ("" for the simulator)."""
+    """One lesson. `target` names the deployment that the lesson starts and breaks, or
+    is "" if the lesson runs in the simulator.
+    """
 
     name: str
     title: str
@@ -43,7 +48,9 @@ class Lesson:
 @dataclass(frozen=True, slots=True)
 class Account:
     """A lesson's results for presentation: figures, table, sentences and diagram.
-    `went_well` is True if no invariant was violated, and `files` describes the output.
+
+    `went_well` is True if no invariant was violated. `files` is a phrase that lists the
+    files written to the lesson's folder.
     """
 
     figures: dict[str, Any]
