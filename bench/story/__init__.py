@@ -1,1 +1,3 @@
-"""The story: a browser tour of the shop's architectures, each of which really runs."""
+"""`chandlery story`: a guided browser tour of the shop's architectures, each shown on
+real running servers.
+"""

@@ -11,10 +11,14 @@ FILE = "chapters.toml"
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """An action on a component, as `Shop.act` names it. The audience first chooses one
-    of `guesses`, and `why` explains the result. The same action is first applied to
-    the components in `also`. The guess `right` is marked only if the measured outcome
-    is `expect` (see `event`)."""
+    """An experiment in the guided tour: the presenter applies `action` to the component
+    `part`, such as killing a server.
+
+    The audience first picks one of `guesses`, and `why` explains the result afterwards.
+    If `also` lists further components, the action is applied to them first. `right` is
+    the index of the correct guess. The page marks that guess as correct only if the
+    measured outcome equals `expect` (the `event` module lists the outcomes).
+    """
 
     do: str
     part: str
@@ -26,7 +30,9 @@ class Trial:
     also: tuple[str, ...] = ()
     shuts: bool = True
     expect: str = ""
-    """The expected outcome: by default "repaired", or "unharmed" if not `shuts`."""
+    """The expected outcome. The default is "repaired" if the action is meant to take
+    the shop down (`shuts`), and "unharmed" otherwise.
+    """
 
     def __post_init__(self) -> None:
         default = "repaired" if self.shuts else "unharmed"
@@ -35,11 +41,13 @@ class Trial:
 
 @dataclass(frozen=True, slots=True)
 class Chapter:
-    """One chapter, which shows one architecture or several side by side.
+    """One chapter of the guided tour, which shows one architecture or several side by
+    side.
 
-    `kept` says whether orders were carried over from the previous chapter, and `next`
-    why the shop must grow. `shops` names the architectures if there are several. A
-    `beside` chapter is optional and reuses the previous chapter's shop.
+    The text `kept` tells the audience whether the previous chapter's orders were
+    carried over. The text `next` explains why the shop needs the next architecture.
+    `shops` holds the display names if there are several architectures. If `beside` is
+    true, the chapter is optional and reuses the previous chapter's running shop.
     """
 
     name: str
@@ -55,7 +63,9 @@ class Chapter:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One answer to the closing question, with the advice that follows from it."""
+    """One possible answer to the question at the end of the tour, and the advice shown
+    for that answer.
+    """
 
     text: str
     advice: str
@@ -63,25 +73,28 @@ class Choice:
 
 @dataclass(frozen=True, slots=True)
 class Book:
-    """All chapters in order, and the closing question."""
+    """All chapters of the guided tour in order, and the question asked at its end."""
 
     chapter: tuple[Chapter, ...]
     question: str
     choice: tuple[Choice, ...]
 
     def home_of(self, number: int) -> int:
-        """Return the chapter whose shop this one uses: itself, unless it is
-        optional."""
+        """Return the index of the chapter that starts the shop shown in chapter
+        `number`. That is `number` itself, unless the chapter is optional and reuses an
+        earlier shop.
+        """
         return next(n for n in range(number, -1, -1) if not self.chapter[n].beside)
 
     def after(self, number: int) -> int:
-        """Return the next non-optional chapter, or the number of chapters at the
-        end."""
+        """Return the index of the first non-optional chapter after chapter `number`, or
+        the total number of chapters if there is none.
+        """
         on_the_way = (n for n, chapter in enumerate(self.chapter) if not chapter.beside)
         return next((n for n in on_the_way if n > number), len(self.chapter))
 
 
 def load_book() -> Book:
-    """Load the shipped story."""
+    """Load the chapters from the `chapters.toml` in this package."""
     text = (files("chandlery.bench.story") / FILE).read_text(encoding="utf-8")
     return Fields(parse_toml(text, FILE), FILE).record(Book)

@@ -1,14 +1,14 @@
 """`chandlery story --host`: lets pupils buy in the current shop from their own devices.
 
-The shops and the story's page listen on loopback only. This reverse proxy is the one
-thing that listens on the given address, and it forwards only what the storefront needs:
-nobody can turn a chapter, kill a component or administer a node through it.
+The shops and the presenter's page listen on loopback only. Only this reverse proxy
+listens on the `--host` address, and it forwards only the requests that the storefront
+needs. Nobody can change the chapter, kill a component or administer a node through it.
 
-It uses HTTPS with a self-signed certificate, because browsers offer WebCrypto, which
-encrypts the delivery address, only to secure pages.
+The proxy uses HTTPS with a self-signed certificate. The storefront encrypts delivery
+addresses with WebCrypto, which browsers provide only to secure pages.
 
-A centralized shop is served at `/` and a chain's shop at `/shop/`, as on their own
-servers, so one port serves both in the chapter that runs two shops.
+A centralized shop is served at `/` and a blockchain shop at `/shop/`, the same paths as
+on their own servers. One port can therefore serve both kinds of shop at the same time.
 """
 
 import re
@@ -32,7 +32,9 @@ from cryptography.x509.oid import NameOID
 from chandlery.bench.errors import BenchError
 
 OpenShops = Callable[[], Mapping[str, Sequence[str]]]
-"""A function that returns the open shops' endpoint URLs, by "central" or "chain"."""
+"""A function that returns the endpoint URLs of the running shops, keyed by backend
+("central" or "chain").
+"""
 
 PATHS = {
     "central": re.compile(r"/(worker\.js|(static|api)(/\w[\w.-]*)+)?"),
@@ -76,7 +78,9 @@ class Classroom:
     async def _forward(
         self, request: web.Request, body: bytes, urls: Sequence[str]
     ) -> web.Response:
-        """Try the shop's endpoints in turn, as long as the request was not sent."""
+        """Forward a request to the first of the shop's endpoints that accepts a
+        connection. A request that may have reached a server is never retried.
+        """
         headers = {
             n: request.headers[n] for n in REQUEST_HEADERS if n in request.headers
         }
@@ -99,8 +103,8 @@ class Classroom:
 
 
 def _backend_for(method: str, path: str, body: bytes) -> str:
-    """Return the backend that a request is for. Raises 403 or 404 unless the storefront
-    could have sent it.
+    """Return the backend that a request is for, "central" or "chain". Raises HTTP 403
+    or 404 for any request that the storefront would not send.
     """
     if (method, path) == ("POST", "/"):
         if not _is_storefront_rpc(body):
@@ -130,7 +134,7 @@ async def _response(path: str, answer: aiohttp.ClientResponse) -> web.Response:
         for name in RESPONSE_HEADERS
         for value in answer.headers.getall(name, ())
     ]
-    # The next chapter has another shop at the same address.
+    # Disable caching, because the next chapter serves a different shop at the same URL.
     headers.append(("Cache-Control", "no-store"))
     response = web.Response(status=answer.status, body=body, headers=headers)
     response.enable_compression()
@@ -138,7 +142,9 @@ async def _response(path: str, answer: aiohttp.ClientResponse) -> web.Response:
 
 
 def _public_config(body: bytes) -> bytes:
-    """Remove the addresses that only loopback can reach from the page's settings."""
+    """Remove the loopback URLs from the storefront's config.json, because the pupils'
+    devices cannot reach them.
+    """
     config = orjson.loads(body)
     for name in ("entrances", "explorer"):
         config.pop(name, None)
@@ -154,9 +160,12 @@ def _no_shop() -> web.Response:
 async def serving_classroom(
     open_shops: OpenShops, host: str, port: int
 ) -> AsyncIterator[str]:
-    """Serve the proxy, and yield the URL for pupils. BenchError if it cannot listen."""
+    """Run the proxy, and yield the URL that pupils open. Raises BenchError if the proxy
+    cannot listen on `host` and `port`.
+    """
     async with aiohttp.ClientSession(
-        # A pooled connection to a killed server would fail after the request was sent.
+        # Use a new connection for each request. A killed server is then noticed before
+        # the request is sent, so that another server can safely be tried.
         connector=aiohttp.TCPConnector(force_close=True),
         cookie_jar=aiohttp.DummyCookieJar(),
         timeout=aiohttp.ClientTimeout(total=TIMEOUT_S),
@@ -176,7 +185,9 @@ async def serving_classroom(
 
 
 def _reachable(host: str) -> str:
-    """Return the host for pupils to type, resolving a wildcard to an IPv4 address."""
+    """Return the host part of the URL for pupils. If `host` is a wildcard such as
+    0.0.0.0, return one of this machine's non-loopback IPv4 addresses.
+    """
     if host not in ("0.0.0.0", "::"):
         return f"[{host}]" if ":" in host else host
     addresses = (

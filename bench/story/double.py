@@ -1,6 +1,7 @@
-"""Attempts a double spend: two orders with the same funds, sent to two nodes together.
+"""Attempts a double spend: sends two orders paid with the same funds to two nodes.
 
-spend_twice(running, "node1")  # {"node1": 0, "node3": 4}: one order is on all 4 nodes
+For example, `spend_twice(running, "node1")` may return {"node1": 0, "node3": 4}. That
+means that all 4 nodes finalized the order sent to node3, and none the other order.
 """
 
 import secrets
@@ -21,13 +22,17 @@ from chandlery.shop_contract.rules.catalogue import default_catalogue
 
 PATIENCE_S = 20.0
 ORDER_GAS, TRANSFER_GAS = 400_000, 21_000
-FEES_RISE = 4  # headroom for a rising gas price until both orders are sent
+# The buyer gets this multiple of the current gas fee, in case the gas price rises
+# before the orders are sent.
+FEES_RISE = 4
 
 
 def spend_twice(running: Running, first: str) -> dict[str, int]:
-    """Send conflicting orders to `first` and to another node. Return, by receiving
-    node, how many nodes finalized its order. Raises ShopError or TimeoutError if one is
-    down.
+    """Send two conflicting orders concurrently, one to the node `first` and one to
+    another node.
+
+    The result maps each of these two nodes to the number of nodes that finalized the
+    order sent to it. Raises ShopError or TimeoutError if a node is down.
     """
     nodes = {e.component: JsonRpc(e.url) for e in running.descriptor.endpoints}
     names = [*nodes]
@@ -47,7 +52,8 @@ def spend_twice(running: Running, first: str) -> dict[str, int]:
         )
 
     wait_until(lambda: all_tell("eth_getBalance"), "the money", PATIENCE_S)
-    # Both senders read the buyer's nonce from their own node, and both get 0.
+    # Each sender reads the buyer's nonce from its own node. Both get 0, so their two
+    # transactions conflict.
     senders = [Sender(nodes[name], buyer, PATIENCE_S) for name in (first, second)]
 
     def order(sender: Sender) -> str | None:
@@ -56,7 +62,8 @@ def spend_twice(running: Running, first: str) -> dict[str, int]:
         call = encode_call("place", *choice, reference, delivery)
         try:
             return sender.send(shop, call, ORDER_GAS, sku.price)
-        except RpcRefusal:  # the node has already received the other order
+        # The node has already received the conflicting order from its peers.
+        except RpcRefusal:
             return None
 
     with ThreadPoolExecutor() as at_once:

@@ -1,18 +1,21 @@
-"""One thing that the presenter did to a shop, and its measured outcome.
+"""Tracks an action that the tour's presenter applied to a shop, and its outcome.
 
-The page marks a guess as right only while `Event.outcome` equals the trial's `expect`.
-The headline comes from the same measurement, so the two cannot disagree.
+The audience guesses the outcome beforehand. The page marks a guess as correct only
+while `Event.outcome` equals the expected outcome, `Trial.expect`. The page's headline
+is computed from the same measurements, so it cannot contradict the marked guess.
+
+The outcomes are:
 
     ""          not known yet
     unharmed    the shop kept selling, and nobody gave up
-    harmed      it kept selling, but some shoppers gave up
-    closed      nobody can buy, or the orders have not been counted since
-    recovered   nobody could buy for a while; then it sold again without help
-    repaired    it was closed until the presenter repaired it, and no order is missing
+    harmed      the shop kept selling, but some customers gave up
+    closed      nobody can buy, or the orders have not been checked since the repair
+    recovered   nobody could buy for a while; then the shop recovered without help
+    repaired    the shop was down until the presenter repaired it; no order is missing
     lost        a confirmed order is missing
-    too-soon    it was repaired before anything could be measured
-    one-order   of two orders paid with the same money, exactly one counts everywhere
-    caught      the honest nodes kept one history, and evidence against the liar
+    too-soon    the presenter repaired the shop before anything could be measured
+    one-order   of two orders paid with the same money, exactly one became final
+    caught      the chain did not fork, and a node has evidence against the faulty one
     other       none of these
 """
 
@@ -22,13 +25,15 @@ from chandlery.bench.live.shoppers import Shoppers
 
 SELLING = ("unharmed", "harmed", "recovered")
 EXPECTED = ("unharmed", "recovered", "repaired", "one-order", "caught")
-"""The outcomes that a trial may predict."""
+"""The outcomes that a chapter may declare as the expected result of an experiment."""
 
 
 @dataclass(slots=True)
 class Event:
-    """One action by the presenter. `happened` opens the headline, `noun` names the
-    event in other sentences, and `began_s` is in seconds of the load.
+    """One action by the tour's presenter, such as killing a server.
+
+    `happened` is the first sentence of the page's headline. `noun` refers to the event
+    in other sentences ("the crash"). `began_s` is in seconds since the load started.
     """
 
     happened: str
@@ -36,7 +41,9 @@ class Event:
     began_s: float
     counted: str = ""
     lost: int | None = None
-    """Confirmed orders that are missing; None until they have been counted."""
+    """The number of confirmed orders that are missing, or None until the stored orders
+    have been checked.
+    """
     _is_repaired: bool = False
     _unaided: str = ""
     _settled: tuple[str, str] | None = None
@@ -50,7 +57,9 @@ class Event:
             self.conclude(self._unaided, shoppers.told(self.began_s))
 
     def conclude(self, outcome: str, sentence: str) -> None:
-        """Fix the outcome, so that later problems are not attributed to this event."""
+        """Make the outcome final, so that later problems are not attributed to this
+        event.
+        """
         self._settled = outcome, sentence
 
     def record_count(self, lost: int, sentence: str, shoppers: Shoppers) -> None:

@@ -1,7 +1,8 @@
-"""The chapter about a Byzantine validator, which runs in the simulator.
+"""The tour's chapter about a Byzantine validator, which runs in the simulator.
 
-Its four nodes are drawn as honest until the presenter makes one lie. That runs the
-lab's lesson on equivocation, and the page then shows what the simulation found.
+The page shows four honest nodes until the presenter tells one of them to lie. This runs
+the simulation from `chandlery lab` in which a validator proposes two conflicting
+blocks. The page then shows the simulation's results.
 """
 
 import asyncio
@@ -26,7 +27,9 @@ FAILED = "The simulation could not be run."
 
 
 class Simulation:
-    """The simulated network that replaces a `Shop` in a chapter without targets."""
+    """Takes the place of a `Shop` in a chapter that runs in the simulator instead of on
+    real servers.
+    """
 
     def __init__(self, folder: Path, failures: Failures) -> None:
         self._folder = folder
@@ -37,7 +40,8 @@ class Simulation:
         self._steps: list[str] = []
 
     async def act(self, part: str, action: str) -> int:
-        """Start the equivocation and return the event's number. Any other action raises
+        """Start the simulation in which one node proposes conflicting blocks. Return
+        how many times the simulation has been started. Any other action raises
         BenchError.
         """
         if (part, action) != (LIAR, LIE):
@@ -75,14 +79,18 @@ class Simulation:
 
 
 def is_caught(found: EquivocationFindings) -> bool:
-    """Whether the chain grew without a fork, and an honest node kept evidence."""
+    """Return whether the chain grew without a fork, and an honest node recorded
+    evidence against the Byzantine validator.
+    """
     finals = found.heights.values()
     has_one_history = bool(finals) and all(len(f.digests) == 1 for f in finals)
     return has_one_history and any(name != LIAR for name in found.evidence_by)
 
 
 def told_of_a_liar(found: EquivocationFindings) -> list[str]:
-    """Describe the findings in plain language. The last sentence is the headline."""
+    """Describe the simulation's results in plain language. The page uses the last
+    sentence as its headline.
+    """
     twice = len(found.double)
     took = sum(found.heights[h].round == 0 for h in found.double if h in found.heights)
     forked = sum(len(final.digests) > 1 for final in found.heights.values())

@@ -1,7 +1,8 @@
-"""Records the story as a single web page that replays it without servers.
+"""Records the guided tour as a single web page that replays it without servers.
 
-The file is the story's own page with inlined scripts and styles, plus every recorded
-state in compressed form. Viewers can change chapters and repeat the recorded failures.
+The file is the tour's own page with inlined scripts and styles, plus a compressed list
+of every state that the page showed. Viewers can change chapters and replay the recorded
+failures.
 """
 
 import asyncio
@@ -29,8 +30,9 @@ POLICY = '<meta http-equiv="Content-Security-Policy" content="{}" />\n    <title
 async def recording(
     story: Story, file: Path | None, page: Mapping[str, Traversable]
 ) -> AsyncIterator[None]:
-    """Record every state during the block, and write the file afterwards. Raises
-    StorageError on entry if the file cannot be written.
+    """Record every state of the tour's page during the `with` block, and write the
+    recording to `file` afterwards. Raises StorageError on entry if the file cannot be
+    written.
     """
     if file is None:
         yield
@@ -53,7 +55,8 @@ async def recording(
 async def _keep(story: Story, frames: list[orjson.Fragment]) -> None:
     while True:
         state = await story.next_state()
-        if state.get("is_open"):  # omit the time in which servers are starting
+        # Skip the states in which the chapter's servers are still starting.
+        if state.get("is_open"):
             # A shop's URL is useless in a replay, and may contain a customer's key.
             shops = [{**shop, "page": ""} for shop in state["shops"]]
             frames.append(orjson.Fragment(orjson.dumps({**state, "shops": shops})))

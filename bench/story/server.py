@@ -1,7 +1,8 @@
-"""Serves the story's page, streams the state to it, and applies its actions.
+"""Serves the guided tour's page, streams state updates to it, and applies the
+presenter's actions.
 
-Each open page holds an event stream. Once no stream has been open for GONE_S, the story
-ends.
+Each open page holds a server-sent event stream. The tour ends `GONE_S` seconds after
+the last stream has closed.
 """
 
 import asyncio
@@ -30,7 +31,9 @@ from chandlery.bench.story.chapters import load_book
 from chandlery.bench.story.recording import recording
 from chandlery.bench.story.story import Story, telling
 
-GONE_S = 180.0  # long enough to visit another page in the same tab and return
+# Seconds to keep running after the last page was closed. This lets the presenter visit
+# another site in the same tab and come back.
+GONE_S = 180.0
 BODY_MAX = 4_096
 
 
@@ -46,7 +49,9 @@ class PageServer:
     """The HTTP server of one story's page."""
 
     def __init__(self, story: Story, classroom: str = "") -> None:
-        """`classroom` is the URL at which pupils buy, if they can."""
+        """`classroom` is the URL at which pupils can buy from their own devices, or ""
+        if that is disabled.
+        """
         self._story = story
         self._classroom = classroom
         self._files = page_files()
@@ -64,7 +69,9 @@ class PageServer:
         return app
 
     async def until_left(self) -> None:
-        """Wait until the last open page has been closed for GONE_S."""
+        """Wait until `GONE_S` seconds have passed since the last open page was
+        closed.
+        """
         await self._is_left.wait()
 
     async def _file(self, request: web.Request) -> web.Response:
@@ -135,12 +142,15 @@ async def serving(
 async def tell(
     folder: Path, port: int, record: Path | None, host: str = "", shop_port: int = 0
 ) -> None:
-    """Serve the story until its page is closed, and `record` it if a file is given.
-    With `host`, pupils can buy at that address and `shop_port`.
+    """Serve the guided tour until its page is closed.
+
+    If `record` is a path, also save a replayable recording there. If `host` is given,
+    pupils can buy from their own devices at `host`:`shop_port`.
     """
     terminal, classroom = Terminal(), ""
     async with AsyncExitStack() as stack:
-        # The nodes' event logs show the path of a purchase.
+        # Enable the nodes' consensus event logs, from which the page traces a purchase
+        # step by step.
         stack.enter_context(event_logs())
         story = await stack.enter_async_context(telling(load_book(), folder, terminal))
         if host:

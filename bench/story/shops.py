@@ -1,12 +1,12 @@
-"""Starts, shows, breaks and stops the shops of the story's chapters.
+"""Starts, observes, breaks and stops the shops in the chapters of the guided tour.
 
     chapter = OpenChapter(load_book().chapter[3], folder, progress)
     await chapter.open()
     await chapter.state()
     await chapter.close()  # no process is left
 
-Each shop is a benchmark target under a light load (`session.py`), so the page shows the
-same data that the run's folder holds.
+Each shop is a deployment from the benchmark, under a light load of simulated customers
+(see `session.py`). The page shows the same samples that are saved in the run's folder.
 """
 
 import asyncio
@@ -49,10 +49,16 @@ from chandlery.bench.targets.spec import parse_target
 from chandlery.shop_contract.jsonrpc import JsonRpc, ShopError
 
 VISITS_PER_S = 4.0
-LOAD_S = 365 * 86_400.0  # Visits are generated lazily, so a long load costs nothing.
-WAY_EVERY_S = 10.0  # a traced order stays on screen long enough to be read
-COMPARED = 3  # of this many recent orders, the median one is traced
-CALM_S = 2.0  # the delay between an action and the audit
+# The load's duration, in effect unlimited. Sessions are generated lazily, so a long
+# duration costs nothing.
+LOAD_S = 365 * 86_400.0
+# Seconds for which the page shows one order's step-by-step trace, so that it can be
+# read.
+WAY_EVERY_S = 10.0
+# The order to trace is the one with the median latency among this many recent orders.
+COMPARED = 3
+# Minimum seconds between the presenter's action and the check for lost orders.
+CALM_S = 2.0
 BROKEN = {
     "kill": ("died", "the crash"),
     "pause": ("froze", "the freeze"),
@@ -60,8 +66,11 @@ BROKEN = {
 }
 DOUBLE = "double"  # the action that attempts a double spend at a node
 ACTIONS = ("kill", "pause", "resume", "restart", "cut", "join")
-RECENT = 200  # the latest operations that are searched for orders
-SIGNED = 50  # sessions whose orders are signed before a shop opens
+# How many of the latest requests are searched when looking for recent orders.
+RECENT = 200
+# Number of customer sessions whose transactions are signed in advance, before a shop
+# opens.
+SIGNED = 50
 SIGNING = "chandlery.bench.clients.chain"
 NEW = "This shop is new, so it started without orders."
 ONE_ORDER = ("one-order", "Only one counts.")
@@ -87,12 +96,14 @@ class Shop:
         self._way_at_s = -WAY_EVERY_S
         self._event: Event | None = None
         self._events = 0
-        self._acted_s: float | None = None  # None once the orders are being counted.
+        # The time of the presenter's last action, or None if no check for lost orders
+        # is due.
+        self._acted_s: float | None = None
         self._counting: asyncio.Task[None] | None = None
 
     async def move(self, target: Running) -> int:
-        """Stop the load, copy the orders and customers into a new shop, and return that
-        shop's number of orders. Raises BenchError.
+        """Stop this shop's load, and copy its orders and customers into the new shop
+        `target`. Return the number of orders in the new shop. Raises BenchError.
         """
         await self._session.send_home()
         parts = await self._session.supervisor.components(sampled=False)
@@ -107,14 +118,19 @@ class Shop:
         return await copy_orders(self._session.running, target, self._session.folder)
 
     async def close(self) -> None:
-        """Cancel any background audit. The target is stopped by `open_shop`."""
+        """Cancel any running check for lost orders. The shop's servers are stopped by
+        `open_shop`, not here.
+        """
         if self._counting is not None:
             self._counting.cancel()
             await asyncio.wait({self._counting})
 
     async def state(self) -> dict[str, Any]:
-        """Return the shop's current state for the page. `said`, `outcome` and `counted`
-        describe the event numbered `event`; `said_now` describes the last few seconds.
+        """Return the shop's current state for the page.
+
+        The keys `said`, `outcome` and `counted` describe the presenter's latest action,
+        whose sequence number is under `event`. The key `said_now` describes what
+        customers experienced in the last few seconds.
         """
         session, shoppers = self._session, self._shoppers
         if session.failure is not None:
@@ -144,8 +160,9 @@ class Shop:
         }
 
     def _fate(self) -> str:
-        """Return "shut" or "open" for the shop after the event, or "" if not yet
-        known."""
+        """Return "shut" if the shop is down after the presenter's latest action, "open"
+        if it is taking orders, or "" if that is not yet known.
+        """
         if self._event is None:
             return ""
         if self._shoppers.is_stuck:
@@ -158,8 +175,11 @@ class Shop:
         return (r for r in newest if r.order and r.outcome == "ok")
 
     async def _follow(self, leader: str | None) -> None:
-        """Trace a recent order every WAY_EVERY_S. The median one is chosen, because a
-        shop's first order meets cold caches.
+        """Every `WAY_EVERY_S` seconds, trace a recent order through the shop's
+        components.
+
+        The order with the median latency is chosen, to avoid outliers such as the
+        shop's first order, which is slowed by cold caches.
         """
         if self._session.now_s - self._way_at_s < WAY_EVERY_S:
             return
@@ -172,7 +192,9 @@ class Shop:
             self._way, self._way_at_s = found, self._session.now_s
 
     def _count_if_due(self, order: Record) -> None:
-        """Count the orders once the shop sells again after an action."""
+        """Start a check for lost orders if `order` shows that the shop is selling again
+        after the presenter's last action.
+        """
         if self._acted_s is None or order.sent_ns / NS_PER_S < self._acted_s + CALM_S:
             return
         self._acted_s = None
@@ -180,14 +202,16 @@ class Shop:
             self._find_out(self._count(self._event))
 
     def _find_out(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a check in the background, cancelling the previous one."""
+        """Run a check of the orders as a background task, and cancel any previous
+        check.
+        """
         if self._counting is not None:
             self._counting.cancel()
         self._counting = asyncio.create_task(work)
         self._failures.watch(self._counting, "Checking the orders")
 
     async def _count(self, event: Event) -> None:
-        """Audit the shop for the orders that were confirmed before the event."""
+        """Check that the shop still has all orders that it confirmed before `event`."""
         before_ns = event.began_s * NS_PER_S
         told = [r for r in self._session.records if r.final_ns <= before_ns]
         found = check_orders(told, (await self._session.audit()).orders)
@@ -211,8 +235,12 @@ class Shop:
         event.conclude(*(ONE_ORDER if is_one else ("other", "")))
 
     async def act(self, part: str, action: str) -> int:
-        """Break or repair a component, or spend money twice; returns the number of the
-        current event. BenchError if that is not possible."""
+        """Apply the presenter's action to a component: break it, repair it, or attempt
+        a double spend.
+
+        Return the sequence number of the shop's current `Event`. Raises BenchError if
+        the action is not possible.
+        """
         names = [each.name for each in self.descriptor.components]
         is_chain = self.descriptor.world == "chain"
         is_known = action in ACTIONS or (action == DOUBLE and is_chain)
@@ -235,7 +263,9 @@ class Shop:
         return self._events
 
     def _begin(self, happened: str, noun: str) -> Event:
-        """Start a new event, cancelling the previous event's audit."""
+        """Record a new action by the presenter, and cancel the check of the orders for
+        the previous action.
+        """
         if self._counting is not None:
             self._counting.cancel()
         self._event = Event(happened, noun, self._session.now_s)
@@ -253,7 +283,9 @@ def _subject(part: str) -> str:
 async def open_shop(
     load: SteadyLoad, progress: Progress, failures: Failures | None = None
 ) -> AsyncIterator[Shop]:
-    """Start a shop, whose load waits for `load.doors`, and stop it afterwards."""
+    """Start a shop, yield it, and stop it afterwards. Its simulated customers start
+    arriving when the event `load.doors` is set.
+    """
     async with (
         steady_load(load, progress) as session,
         Observer(
@@ -273,7 +305,9 @@ async def open_shop(
 
 
 def _offer_play_money(running: Running) -> None:
-    """Let visitors buy on the chain without the presenter's key."""
+    """Fund the storefront's demo faucet, so that visitors can buy on the chain without
+    the presenter's key.
+    """
     from chandlery.shop_contract.demo import fill_purse
     from chandlery.shop_contract.keys import load_demo_accounts
 
@@ -292,8 +326,10 @@ class OpenChapter:
         cuts: bool = False,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        """`cuts` enables partitions between components. `on_change` is called when a
-        component fails or recovers.
+        """Start the chapter's shops in the background.
+
+        Set `cuts` if the presenter must be able to partition components from each
+        other. `on_change` is called when a component fails or recovers.
         """
         self._on_change = on_change
         self.chapter = chapter
@@ -310,7 +346,7 @@ class OpenChapter:
         self._came = 0  # the number of orders copied from the previous shop
         kinds = [parse_target(target).kind for target in chapter.targets]
         self.keeps_orders = kinds == ["central"]
-        """Whether the next chapter's shop can take over this one's orders."""
+        """Whether this chapter's orders can be copied into the next chapter's shop."""
         self._task = asyncio.create_task(self._run())
 
     @property
@@ -320,14 +356,19 @@ class OpenChapter:
 
     @property
     def shown(self) -> Sequence[Shop | Simulation]:
-        """The shops that the page draws, which is none until all are open."""
+        """The shops that the page displays. Empty until all of the chapter's shops are
+        open.
+        """
         if not self._is_open.is_set() or self.error:
             return ()
         return self.shops if self.chapter.targets else (self._simulation,)
 
     async def open(self, before: "OpenChapter | None" = None) -> None:
-        """Wait until every shop is ready, then open them together, with the orders of
-        the chapter `before`. None opens if one could not be started.
+        """Wait until all of the chapter's shops have started, and then open them to
+        customers together.
+
+        If the previous chapter is passed as `before`, its orders are copied over first.
+        If any shop failed to start, no shop opens.
         """
         await self._is_ready.wait()
         if not self._doors.is_set():
@@ -341,7 +382,9 @@ class OpenChapter:
         return self._is_ready.is_set()
 
     async def state(self) -> dict[str, Any]:
-        """Return the chapter's state for the page, without shops until all are open."""
+        """Return the chapter's state for the page. The list of shops is empty until all
+        shops are open.
+        """
         is_open = self._is_open.is_set()
         shops = [await shop.state() for shop in self.shown]
         return {
@@ -378,18 +421,20 @@ class OpenChapter:
         self._is_open.set()
 
     async def _furnish(self, running: Running) -> None:
-        """Prepare a started target. A centralized shop waits until the chapter opens,
-        and then copies the previous shop's orders.
+        """Prepare a shop whose servers have just started. A chapter's single
+        centralized shop waits here until the chapter opens, and then copies the
+        previous shop's orders.
         """
         if running.descriptor.world == "chain":
-            # The signing libraries load slowly, so a thread keeps other shops
-            # responsive.
+            # Importing the signing libraries is slow. Do it in a thread, so that the
+            # event loop keeps serving the other shops.
             await asyncio.to_thread(import_module, SIGNING)
         if self.keeps_orders:
             self._is_ready.set()
             await self._doors.wait()
             if self._before is not None:
-                # If this fails, the new shop opens without the old orders.
+                # If copying fails, the error is shown and the new shop opens without
+                # the old orders.
                 with self.failures.caught("Copying the orders"):
                     self._came = await self._before.shops[0].move(running)
 
@@ -399,7 +444,9 @@ class OpenChapter:
             doors=self._doors,
             furnish=self._furnish,
             faults=self._faults,
-            has_cgroups=False,  # use relays, which work on every machine
+            # Partition the network with TCP relays, which work on every machine, unlike
+            # cgroups.
+            has_cgroups=False,
             signed=SIGNED,
             on_change=self._on_change,
         )

@@ -1,10 +1,10 @@
-"""Tracks the story's current chapter, and starts the next one in the background.
+"""Tracks the guided tour's current chapter, and starts the next one in the background.
 
     async with telling(load_book(), folder, progress) as story:
         await story.go(3)
         story.state  # updated every second, and when a component fails or recovers
 
-An optional chapter reuses the running shop of the chapter that it belongs to.
+An optional chapter starts no shop. It reuses the shop of the chapter before it.
 """
 
 import asyncio
@@ -19,12 +19,17 @@ from chandlery.bench.live.failures import Failures
 from chandlery.bench.story.chapters import Book
 from chandlery.bench.story.shops import OpenChapter
 
-EVERY_S, SOON_S = 1.0, 0.25  # update intervals; SOON_S applies until the first sale
-READ_S = 3.0  # the delay before the next chapter's shops start
+# Seconds between updates of the page. The shorter `SOON_S` applies until every shop has
+# made its first sale.
+EVERY_S, SOON_S = 1.0, 0.25
+# Seconds after a chapter opens before the next chapter's shops start in the background.
+READ_S = 3.0
 
 
 class Story:
-    """The running story, with the current chapter's shops and those of the next."""
+    """The running tour. It owns the shops of the current chapter, and those of the next
+    chapter, which start in advance.
+    """
 
     def __init__(self, book: Book, folder: Path, progress: Progress) -> None:
         self.book = book
@@ -34,14 +39,17 @@ class Story:
         self._folder = folder
         self._progress = progress
         self._running: dict[int, OpenChapter] = {}
-        self._keeper: int | None = None  # the chapter whose shop has all orders so far
+        # The index of the chapter whose shop holds the orders to copy into the next
+        # shop.
+        self._keeper: int | None = None
         self._turning: asyncio.Task[None] | None = None
         self._closing: set[asyncio.Task[None]] = set()
         self._acts: list[str] = []
         self._told = asyncio.Event()
         self._hurry = asyncio.Event()
-        # A state must not show the effect of an action that its `acts` does not list:
-        # a recording would rest on that state for ever.
+        # Held while an action is applied and while the state is published. Otherwise a
+        # state could show the effect of an action without listing the action in `acts`,
+        # and the replay of a recording would get stuck on that state.
         self._acting = asyncio.Lock()
 
     async def go(self, number: int) -> None:
@@ -62,8 +70,9 @@ class Story:
         self._hurry.set()
 
     async def act(self, shop: int, part: str, action: str) -> int:
-        """Break or repair a component of a shop that is shown; returns the number of
-        that shop's current event. Raises BenchError."""
+        """Apply the presenter's action to a component of one of the displayed shops.
+        Return the sequence number of that shop's current `Event`. Raises BenchError.
+        """
         async with self._acting:
             at, shops = self.at, self._running[self.book.home_of(self.at)].shown
             if not 0 <= shop < len(shops):
@@ -75,7 +84,9 @@ class Story:
         return event
 
     def open_shops(self) -> dict[str, list[str]]:
-        """Return the endpoint URLs of the shops on screen, by "central" or "chain"."""
+        """Return the endpoint URLs of the displayed shops, keyed by backend ("central"
+        or "chain").
+        """
         chapter = self._running.get(self.book.home_of(self.at))
         shops = chapter.shops if chapter is not None and chapter.shown else ()
         descriptors = [shop.descriptor for shop in shops]
@@ -87,7 +98,7 @@ class Story:
         return self.state
 
     async def keep_telling(self) -> None:
-        """Update the state periodically until cancelled."""
+        """Refresh the state that the page displays, periodically until cancelled."""
         while True:
             self._hurry.clear()
             async with self._acting:
@@ -98,7 +109,9 @@ class Story:
                     await self._hurry.wait()
 
     async def _publish(self) -> None:
-        """Update the state. If that fails, publish the last one with the failure."""
+        """Collect a new state for the page, and notify the listeners. If collecting
+        fails, send the previous state again, with the error message added.
+        """
         state = self.state if self.state.get("at") == self.at else {"at": self.at}
         with self.failures.caught("Updating the page"):
             state = await self._look()

@@ -1,8 +1,9 @@
-"""Traces one real purchase through the components, with the time that each took.
+"""Traces one real purchase through the shop's components, with the time spent in each.
 
-Servers log each request with the time until the order was on disk, and nodes log their
-consensus events (`log.events`). A purchase is matched to these logs by the times of its
-request and response, which works because all processes share one clock.
+Web servers log each request, including the time spent in the database. Blockchain nodes
+log their consensus events (`log.events`). A purchase is matched to these log entries by
+the times of its request and response. This works because all processes run on one
+machine and share its clock.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,7 +19,7 @@ from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.folder import NS_PER_MS, NS_PER_S, Record
 from chandlery.bench.session import SteadySession
 
-NEWEST_BYTES = 100_000  # the tail of each log that is read
+NEWEST_BYTES = 100_000  # Only this many bytes at the end of each log are read.
 CLOCKS_DIFFER_S = 0.003
 SERVERS = ("server", "web")
 ENTRANCES = ("dns", "edge", "balancer")
@@ -48,7 +49,9 @@ class Way:
 
 
 def way_of(session: SteadySession, record: Record, primary: str | None) -> Way | None:
-    """Trace an order, or return None if the logs do not identify it for certain."""
+    """Return the steps that an order went through, or None if the order cannot be
+    matched unambiguously to the logs.
+    """
     if len(record.attempts) != 1 or record.order is None:
         return None
     folder, descriptor = session.running.folder, session.descriptor
@@ -78,8 +81,10 @@ def steps_on_servers(
     wall_s: float,
     primary: str | None,
 ) -> list[Step]:
-    """Return an order's steps from the one server log line that matches it, or none if
-    the match is not unique. `wall_s` is the Unix time of the load's start.
+    """Return an order's steps through a centralized shop, from the web server's log
+    line for that order. Return an empty list unless exactly one line matches.
+
+    `wall_s` is the Unix time at which the load started.
     """
     sent_s, final_s = (
         wall_s + ns / NS_PER_S for ns in (record.sent_ns, record.final_ns)
@@ -122,15 +127,18 @@ def steps_on_servers(
 
 
 def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[Step]:
-    """Return an order's steps from the nodes' log entries for its block: the proposal
-    and the first commit.
+    """Return an order's steps through a blockchain shop. Their durations come from two
+    kinds of entries in the nodes' logs: when the order's block was proposed, and when
+    the first node finalized it.
     """
     final_s = min((e.at_s for e in heard if e.what == FINAL), default=None)
     if final_s is None or record.accepted_ns is None:
         return []
     accepted_s = record.accepted_ns / NS_PER_S
     proposals = [e for e in heard if e.what == "PROPOSAL" and e.at_s <= final_s]
-    checks = "checks the shopper's signature"  # a lone validator receives no proposals
+    # `proposals` is empty on a chain with a single validator, which has no peer to
+    # receive them from.
+    checks = "checks the shopper's signature"
     checked_ms = _ms(record.accepted_ns - record.sent_ns)
     steps = (
         [Step("A node", f"{checks} and tells the others", checked_ms)]
@@ -174,14 +182,18 @@ def _purchases(logs: Path, descriptor: Descriptor) -> Iterator[dict[str, Any]]:
             continue
         with path.open("rb") as file:
             if file.seek(max(0, path.stat().st_size - NEWEST_BYTES)):
-                file.readline()  # The tail may begin inside a line.
+                # Skip the first line, because the seek may have landed in the middle of
+                # it.
+                file.readline()
             for line in file:
                 if b'"database_ms"' not in line:
                     continue
                 try:
                     found = orjson.loads(line[line.index(b"{") :])
                 except ValueError:
-                    continue  # Still being written, or cut short by a kill.
+                    # The line is incomplete: the server is still writing it, or was
+                    # killed.
+                    continue
                 if found["status"] == 201:
                     yield found
 
