@@ -1,10 +1,10 @@
-"""Writes certified blocks straight into the folder of a stopped node.
+"""Writes finalized blocks directly into the directory of a stopped node.
 
     with closing(ChainWriter(directory, keys)) as writer:
         writer.add(raw_transactions)
 
-Tests and benchmarks get a long history this way without waiting for consensus. The
-blocks are executed and signed as real ones; the node builds its indexes when it starts.
+This gives tests and benchmarks a long chain without running consensus. The blocks are
+executed and signed like real ones. The node builds its indexes when it next starts.
 """
 
 from collections.abc import Sequence
@@ -30,7 +30,12 @@ from chandlery.node.storage.block_store import SqliteBlockStore
 
 
 class ChainWriter:
-    """Starts on a node without blocks. `keys` must include a quorum of every set."""
+    """Appends blocks to the database of a stopped node, which must initially have no
+    blocks.
+
+    `keys` are the validators' private keys. For every block, they must include a quorum
+    of that block's validators.
+    """
 
     def __init__(self, directory: Path, keys: Sequence[PrivateKey]) -> None:
         self.genesis = genesis = load_genesis(directory)
@@ -48,7 +53,9 @@ class ChainWriter:
             self._opened = opened.pop_all()
 
     def add(self, raws: Sequence[bytes] = ()) -> FinalBlock:
-        """Append a block with all of these transactions. Raises RuntimeError."""
+        """Append a block that contains the given raw transactions. Raises RuntimeError
+        if any of them cannot be included.
+        """
         parent, signers = self.head.header, self.head.validators
         consensus = self.genesis.consensus
         env = BlockEnv.after(

@@ -74,7 +74,9 @@ class Chaos:
             raise OSError(str(error)) from error
 
     async def shop(self, client: int) -> None:
-        """Send one account's transfers in sequence, each until it is final."""
+        """Send transfers from one account in an endless loop. Each transfer is retried
+        on the next node until it is final.
+        """
         account, nonce = self.cluster.accounts[client], 0
         while True:
             raw = "0x" + self.cluster.transfer(account, nonce).hex()
@@ -87,7 +89,9 @@ class Chaos:
     async def _offer(self, at: int, raw: str) -> bool:
         with contextlib.suppress(OSError, TimeoutError):
             receipt = await self.call(at, "eth_sendRawTransactionSync", raw)
-            if receipt is None:  # The node may already have the transaction.
+            # The node may have rejected the transaction as a duplicate, so look for its
+            # receipt.
+            if receipt is None:
                 digest = await self.call(at, "eth_sendRawTransaction", raw)
                 digest = digest or self.cluster.nodes[0].keccak(hexstr=raw).to_0x_hex()
                 receipt = await self.call(at, "eth_getTransactionReceipt", digest)
@@ -107,14 +111,16 @@ class Chaos:
         await asyncio.to_thread(self.cluster.fault, op, self.cluster.names[at])
 
     async def rate(self) -> float:
-        """Measure acknowledged transfers per second over the next STRETCH_S."""
+        """Measure the acknowledged transfers per second over the next `STRETCH_S`
+        seconds.
+        """
         before = len(self.acknowledged)
         await asyncio.sleep(STRETCH_S)
         return (len(self.acknowledged) - before) / STRETCH_S
 
     async def until(self, probe: Callable[[], Awaitable[bool]], what: str) -> float:
-        """Poll until `probe` returns True, and return the seconds that it took. A
-        timeout is recorded as a violation.
+        """Poll until `probe` returns True, and return the elapsed seconds. A timeout is
+        recorded as a test failure.
         """
         began_s = time.monotonic()
         while not await probe():
@@ -132,7 +138,9 @@ class Chaos:
         return min(heights) >= 0 and max(heights) - min(heights) <= 2
 
     async def cycle(self, number: int) -> None:
-        """Inject each kind of fault once. The affected nodes rotate with `number`."""
+        """Inject each kind of fault once. The cycle's `number` selects the affected
+        nodes, so that they differ from cycle to cycle.
+        """
         one, two = number % 4, (number + 1) % 4
         witness = (number + 2) % 4
         await self.until(self.is_level, "all nodes in sync")
@@ -167,8 +175,8 @@ class Chaos:
     async def _outage(
         self, kind: str, witness: int, end: Callable[[], Awaitable[None]]
     ) -> None:
-        """Check that no block is committed without a quorum, then call `end` and
-        measure the time to the next block.
+        """Check that no block is committed while the quorum is lost. Then call `end` to
+        restore the quorum, and record the time until the next block.
         """
         await asyncio.sleep(SETTLING_S)
         before = await self.height(witness)

@@ -116,8 +116,8 @@ class Cluster:
         return bytes(sender.sign_transaction(transaction).raw_transaction)
 
     def assert_agreement(self) -> int:
-        """Assert that all nodes agree on every block that they all have, and return the
-        highest such height.
+        """Assert that all nodes have identical blocks up to the height of the shortest
+        chain, and return that height.
         """
         heights = [node.eth.block_number for node in self.nodes]
         for height in range(min(heights) + 1):

@@ -87,7 +87,9 @@ Start = Callable[[NodePlace], "subprocess.Popen[bytes]"]
 
 
 def job_of(frame: FrameType | None) -> str:
-    """Return the task that a stack belongs to, judged by its innermost known module."""
+    """Return the profiling category (such as "JSON-RPC") of a call stack. The innermost
+    frame from a module in `FILES` or `JOBS` decides.
+    """
     while frame is not None:
         path = Path(frame.f_code.co_filename)
         if path.stem in FILES:
@@ -100,7 +102,9 @@ def job_of(frame: FrameType | None) -> str:
 
 
 class Sampler:
-    """A sampling profiler that attributes the main thread's CPU time to tasks."""
+    """A sampling profiler that attributes the main thread's CPU time to categories such
+    as consensus or JSON-RPC.
+    """
 
     def __init__(self, path: Path) -> None:
         """Create a profiler that writes its totals to `path` on each SIGUSR1."""
@@ -109,7 +113,9 @@ class Sampler:
         self._at_s = time.thread_time()
 
     def start(self) -> None:
-        """Start taking a sample after every SAMPLE_S of process CPU time."""
+        """Start sampling the call stack once per `SAMPLE_S` seconds of process CPU
+        time.
+        """
         signal.signal(signal.SIGPROF, self._on_sample)
         signal.signal(signal.SIGUSR1, self._on_question)
         signal.setitimer(signal.ITIMER_PROF, SAMPLE_S, SAMPLE_S)
@@ -144,7 +150,7 @@ class Reading:
     height: int
     threads: Counter[str]
     jobs: Counter[str]
-    """The CPU seconds of the event loop threads, by task."""
+    """The CPU seconds of the nodes' event loop threads, by profiling category."""
     evm_s: float
 
 
@@ -154,7 +160,9 @@ class Network:
     def __init__(
         self, directory: Path, consensus: ConsensusConfig, start: Start | None = None
     ) -> None:
-        """Start the nodes with `start`, or by default under the profiler."""
+        """Create the network and start its nodes. `start` is the function that launches
+        one node; by default, nodes run under the profiler.
+        """
         plan = NetworkPlan(rpc_port=0, p2p_port=0, accounts=5, consensus=consensus)
         self.directory = directory
         self.places = create_network(directory, plan)
@@ -231,7 +239,7 @@ def _ask(place: NodePlace, process: "subprocess.Popen[bytes]") -> dict[str, floa
 def running(
     directory: Path, consensus: ConsensusConfig, start: Start | None = None
 ) -> Iterator[Network]:
-    """Run a new network for the duration of the block."""
+    """Run a new network for the duration of the `with` block."""
     network = Network(directory, consensus, start)
     try:
         yield network
@@ -252,16 +260,18 @@ class Parts:
 
     @property
     def total(self) -> float:
-        """The sum over all threads."""
+        """The CPU microseconds of all threads together."""
         return sum(self.threads.values())
 
 
 def between(
     before: Reading, after: Reading, count: float, idle: Parts | None = None
 ) -> Parts:
-    """Return the CPU time per item for `count` items between two readings.
+    """Return the CPU time used between two readings, divided by `count` (the number of
+    blocks or orders).
 
-    `idle` is the CPU time per second of an idle network, which is subtracted.
+    If `idle` is given, it is an idle network's CPU time per second, and is subtracted
+    from the result.
     """
     idle_s = (after.at_s - before.at_s) / count
     idle = idle or Parts({}, {}, 0)
@@ -319,8 +329,8 @@ def compiled_share(directory: Path, seconds: float) -> float | None:
 
 
 def beside(directory: Path, seconds: float, python: str) -> str:
-    """Compare the CPU time of nodes run by `python` with that of this environment's
-    nodes, and return the result as a sentence.
+    """Compare the CPU time of nodes run by the interpreter `python` with that of nodes
+    run by the current interpreter. Return the result as a sentence.
     """
     pythons = cycle((python, sys.executable))
     with running(
@@ -343,8 +353,8 @@ def _every_other_share(network: Network, seconds: float) -> float:
 
 
 def _with(variable: str, *values: str) -> Start:
-    """Return a function that starts unprofiled nodes, setting the environment variable
-    to each of `values` in turn.
+    """Return a function that starts a node without the profiler. Each call sets the
+    environment variable `variable` to the next item of `values`, cycling through them.
     """
     turns = cycle(values)
     return lambda place: plain_node(place, sys.executable, {variable: next(turns)})
@@ -362,7 +372,9 @@ def plain_node(
 def _share(
     some: Processes, others: Processes, work: Coroutine[Any, Any, None]
 ) -> float:
-    """Run `work`, and return the CPU time of `some` divided by that of `others`."""
+    """Run the coroutine `work`. Return the CPU time that the processes in `some` used
+    meanwhile, divided by that of the processes in `others`.
+    """
 
     def used_s(processes: Processes) -> float:
         threads = [threads_of(process.pid) for process in processes]
@@ -383,7 +395,9 @@ def warm_shop(network: Network) -> str:
 
 
 async def order(network: Network, shop: str, count: int) -> None:
-    """Send `count` orders, ORDER_EVERY_S apart, rotating through the nodes."""
+    """Send `count` orders, one every `ORDER_EVERY_S` seconds, to the nodes in
+    round-robin order.
+    """
     nodes = Nodes([place.rpc_url for place in network.places])
     await nodes.open()
     try:
@@ -404,12 +418,14 @@ async def order(network: Network, shop: str, count: int) -> None:
         await nodes.close()
 
 
-# --- The lower bound ---
+# --- The lower bound on CPU time that the protocol imposes ---
 
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """An operation that every implementation must perform, with its count and cost."""
+    """An operation that the consensus protocol requires (such as signing), with how
+    often it occurs per block and its CPU cost.
+    """
 
     what: str
     count: int
@@ -422,8 +438,8 @@ class Need:
 
 
 def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
-    """Return the operations that all nodes together need for a block with `orders`
-    orders.
+    """Return the operations that the protocol requires for one block, summed over all
+    nodes. `orders` is the number of orders in the block.
     """
     key, digest = PrivateKey(b"\x01" * 32), keccak256(b"floor")
     seal = key.sign(digest)
@@ -443,8 +459,9 @@ def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
                 "signers recovered", recovered, cost_us(lambda: recover(digest, seal))
             ),
             Need("hashes", made + recovered, cost_us(lambda: keccak256(bytes(600)))),
-            # Each vote's safety record, the block body before a COMMIT, and the final
-            # block each need an fsync.
+            # An fsync is needed for each vote (to log it before sending), for the block
+            # body at each validator that sends a COMMIT, and for the final block at
+            # every node.
             Need("fsyncs", votes + QUORUM + VALIDATORS, cost_us(flush)),
             Need("messages sent and received", messages, cost_us(send)),
             Need("EVM and state", 1, evm_us),
@@ -452,7 +469,9 @@ def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
 
 
 def cost_us(work: Callable[[], object]) -> float:
-    """Return the CPU microseconds of one call, as the best of REPEATS batches."""
+    """Return the CPU microseconds of one call to `work`, averaged over the fastest of
+    `REPEATS` batches of calls.
+    """
     best = float("inf")
     for _ in range(REPEATS):
         began_s = time.thread_time()
@@ -489,7 +508,9 @@ def sent() -> Iterator[Callable[[], object]]:
 
 
 def table(title: str, parts: Parts, needs: list[Need]) -> str:
-    """Format the breakdown, the lower bound, and the overhead above that bound."""
+    """Format a table of the measured CPU time by thread and category, the protocol's
+    lower bound, and the difference between the two.
+    """
     lines = [f"{title}: {parts.total:,.0f} us of CPU over {VALIDATORS} nodes"]
     sampled = sum(parts.jobs.values()) or 1.0
     for name, us in _largest(parts.threads):
@@ -515,7 +536,9 @@ def _largest(parts: dict[str, float]) -> list[tuple[str, float]]:
 
 
 def main(seconds: float, python: str | None = None) -> None:
-    """Print all measurements, or with `python` only the comparison with its nodes."""
+    """Run all measurements and print them. If another interpreter is given as `python`,
+    only compare its nodes' CPU time with that of the current interpreter's nodes.
+    """
     with tempfile.TemporaryDirectory(prefix="parts-") as folder:
         directory = Path(folder)
         if python is not None:

@@ -190,7 +190,9 @@ class Rate:
 
 @dataclass(frozen=True, slots=True)
 class Resets:
-    """The latency of a snapshot reset, and the memory growth over all resets."""
+    """The latency of reverting the chain to a snapshot, and the memory growth over all
+    such reverts.
+    """
 
     p50_ms: float
     p95_ms: float
@@ -252,7 +254,9 @@ def _cpu_of_children_s() -> float:
 
 
 def sequential(dev: DevProcess, client: Client, raws: Sequence[bytes]) -> Rate:
-    """Measure transactions sent over HTTP, each after the previous one's receipt."""
+    """Measure the throughput of transactions sent over HTTP one at a time. Each is sent
+    after the previous one's receipt has arrived.
+    """
     bodies = [_sends(raw) for raw in raws]
     before, began = dev.cpu_s(), time.perf_counter()
     for body in bodies:
@@ -263,7 +267,9 @@ def sequential(dev: DevProcess, client: Client, raws: Sequence[bytes]) -> Rate:
 def batched(
     dev: DevProcess, client: Client, orders: Orders, size: int, batches: int
 ) -> Rate:
-    """Measure batches sent over HTTP, each after the previous one has been mined."""
+    """Measure the throughput of JSON-RPC batches of orders sent over HTTP. Each batch
+    is sent after the previous one has been mined.
+    """
     bodies = []
     for _ in range(batches):
         raws = ["0x" + raw.hex() for raw in orders.take(size)]
@@ -276,7 +282,9 @@ def batched(
 
 
 async def in_process(executor: str, count: int) -> Rate:
-    """Measure sequential orders sent directly to the dispatcher, without a socket."""
+    """Measure the throughput of orders passed one at a time to an in-process JSON-RPC
+    dispatcher, without a socket.
+    """
     node, orders = await _opened(executor)
     ask = node.dispatcher.answer
     try:
@@ -293,8 +301,9 @@ async def in_process(executor: str, count: int) -> Rate:
 
 
 async def resets(executor: str, count: int) -> Resets:
-    """Measure the reset between two tests, which reverts to a snapshot and takes a new
-    one. Each simulated test changes a balance and sends an order.
+    """Measure the time to reset the chain between two tests, by reverting to a snapshot
+    and taking a new one. Between resets, a simulated test changes a balance and sends
+    an order.
     """
     node, orders = await _opened(executor)
     ask = node.dispatcher.answer
@@ -305,7 +314,8 @@ async def resets(executor: str, count: int) -> Resets:
         before = 0
         snapshot = await _result(ask, request("evm_snapshot"))
         for turn in range(count):
-            # Take the memory baseline after the one-time allocations have been made.
+            # Read the initial memory use only after a tenth of the resets, to exclude
+            # one-time allocations.
             if turn == count // 10:
                 before = process.memory_info().rss
             await _result(ask, request("anvil_setBalance", f"0x{turn:040x}", BALANCE))
@@ -341,8 +351,8 @@ async def _opened(executor: str) -> tuple[DevNode, Orders]:
 
 
 def _first_orders(orders: Orders, count: int) -> list[bytes]:
-    """Return `count` distinct order requests that all use nonce 0, so that each is
-    valid after a reset.
+    """Return `count` distinct JSON-RPC requests that each send an order. All orders use
+    nonce 0, so each is valid on a chain that has just been reset.
     """
     bodies: list[bytes] = []
     while len(bodies) < count:
@@ -360,7 +370,9 @@ def _sends(raw: bytes) -> bytes:
 
 
 def _wait_for(client: Client, sent: str) -> None:
-    """Poll for a transaction's receipt, because anvil responds before mining it."""
+    """Poll for a transaction's receipt. Polling is needed because anvil acknowledges a
+    transaction before it has mined it.
+    """
     receipt, until = None, time.perf_counter() + TIMEOUT_S
     while receipt is None and time.perf_counter() < until:
         receipt = client.ask("eth_getTransactionReceipt", sent)

@@ -8,11 +8,12 @@ reach the next proposer, and one each for the PROPOSAL, the PREPAREs and the COM
 Any latency beyond that comes from processing, disks and timers. Orders are sent one at
 a time, so that none waits for an earlier block.
 
-Next, the validator without clients is killed. The cost of its missed turn as proposer
-is the extra latency of orders committed after round 0, ignoring the first such order.
-After that validator has restarted, the link between two others drops 10 % of its
-packets in both directions. All results are medians, and each delay takes about 90
-seconds to measure.
+Two faults are measured next. First, the validator without clients is killed, so it
+misses its turns as proposer. The cost of a missed turn is the extra latency of the
+orders that needed more than one consensus round, ignoring the first such order. Then
+that validator is restarted, and the link between two other validators drops 10 % of its
+packets in both directions. All results are medians. Each delay takes about 90 seconds
+to measure.
 """
 
 import argparse
@@ -28,7 +29,9 @@ from chandlery.common.jsonrpc import call
 from chandlery.common.relay import LinkConditions
 
 PLACES = ("north", "east", "south", "west")
-"""The four sites. The last one has no clients."""
+"""The names of the four emulated regions, each with one validator. The last region has
+no clients.
+"""
 WAYS = 4
 TARGET = "validators-4"
 LOSSY = LinkConditions(loss_share=0.1)
@@ -91,7 +94,9 @@ reruns_max = 0
 
 
 def scenario_of(way_ms: float, seconds: int) -> str:
-    """Return a scenario with a one-way delay of `way_ms` between all sites."""
+    """Return a benchmark scenario, as TOML, with a one-way network delay of `way_ms`
+    between any two regions.
+    """
     return SCENARIO.format(target=TARGET, seconds=seconds) + "".join(_sites(way_ms))
 
 
@@ -113,7 +118,9 @@ class Order:
 
 
 class Door:
-    """A gate that admits one client at a time while it is open."""
+    """Limits the load to one order at a time, and blocks all orders while `is_open` is
+    false.
+    """
 
     session: SteadySession
     is_open = False
@@ -123,7 +130,7 @@ class Door:
         return self.is_open and not self.session.waiting
 
     async def orders(self, seconds: float) -> list[Order]:
-        """Open the gate for `seconds`, and return the orders that were placed."""
+        """Let clients place orders for `seconds`, and return those orders."""
         session = self.session
         url = session.descriptor.endpoints[0].url
         known, height = len(session.records), await _height(url)
@@ -146,7 +153,9 @@ async def _height(url: str) -> int:
 
 
 def _rounds(url: str, heights: range) -> Iterator[int]:
-    """Yield the commit round of each transaction in these blocks."""
+    """For each transaction in these blocks, yield the consensus round in which its
+    block was committed.
+    """
     for block in map(hex, heights):
         count = int(call(url, "eth_getBlockTransactionCountByNumber", block), 16)
         yield from [

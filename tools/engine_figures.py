@@ -65,29 +65,31 @@ PAID = Address(bytes.fromhex("00000000000000000000000000000000000000bb"))
 def contract_code() -> bytes:
     """Return the runtime bytecode of the test contract."""
     order = bytes.fromhex(
-        "5f355f52"  # Store the reference in memory.
-        # Increment the counter and hash the reference. The stack is then [n, base].
+        "5f355f52"  # Copy the order's id from the call data to memory.
+        # Increment the order counter to n, and hash the order's id to get the first
+        # storage slot, `base`. The stack is then [n, base].
         "5f546001018060005560205f20"
     )
     for at in range(5):
         order += bytes.fromhex(f"818160{at:02x}0155")  # Store n in slot base + at.
-    order += bytes.fromhex("5f3560205fa100")  # Emit LOG1(reference) and stop.
+    # Emit a log with the order's id as its topic, and stop.
+    order += bytes.fromhex("5f3560205fa100")
     head_bytes = 7
     fill = head_bytes + len(order)
     loop = fill + 4
     end = loop + 19
     head = bytes.fromhex("36604014") + bytes((0x60, fill, 0x57))
-    body = bytes.fromhex("5b602035")  # The stack is then [count].
+    # Load the number of slots to fill, `count`, from the call data.
+    body = bytes.fromhex("5b602035")
     body += bytes.fromhex("5b8015") + bytes((0x60, end, 0x57))
-    body += bytes.fromhex(
-        "60019003805f35018055"
-    )  # Decrement count, and store start + count in the slot of the same number.
+    # Decrement `count`, and set the storage slot `start + count` to its own number.
+    body += bytes.fromhex("60019003805f35018055")
     body += bytes((0x60, loop, 0x56)) + bytes.fromhex("5b00")
     return head + order + body
 
 
 class Orders:
-    """A generator of signed orders, each with a unique reference."""
+    """A generator of signed order transactions, each with a unique order id."""
 
     def __init__(self) -> None:
         self.keys = [PrivateKey(keccak256(b"order%d" % at)) for at in range(SENDERS)]
@@ -143,7 +145,9 @@ class Engine(Protocol):
     executor: Executor
 
     def spent_ns(self) -> dict[str, int]:
-        """Return the CPU nanoseconds spent so far in each of PHASES."""
+        """Return the CPU nanoseconds spent so far in each phase of block processing
+        (see `PHASES`).
+        """
         ...
 
     def flush(self) -> None:
@@ -173,7 +177,7 @@ class NativeEngine:
 
     @property
     def resident_bytes(self) -> int:
-        """The memory used by the state's pages."""
+        """The bytes of memory in which the native executor holds the chain state."""
         return self._native.memory[0]
 
 
@@ -234,8 +238,9 @@ class PyEvmEngine:
 
 
 class _Span:
-    """A context manager that charges its CPU time to `phase` instead of to the
-    enclosing phase `instead_of`.
+    """A context manager that adds the CPU time of its body to the total for `phase`. If
+    it is nested inside another phase, `instead_of`, it subtracts the same time from
+    that phase's total.
     """
 
     def __init__(self, spent: dict[str, int], phase: str, instead_of: str) -> None:
@@ -322,7 +327,8 @@ MEMORY_ORDERS = 1_000_000
 MEMORY_BLOCK = 1_000
 MEMORY_ROWS = 20
 PROGRESS_S = 10.0
-# A million orders create a state of about 700 MiB, more than this limit.
+# The executor's memory limit for `--memory`. It is deliberately smaller than the state,
+# which reaches about 700 MiB after a million orders.
 MEMORY_MIB = 256
 TABLE_MIB = 2_048
 MODULES = {"native": "chandlery_native", "pyevm": "eth"}
@@ -330,11 +336,12 @@ MIB = 1 << 20
 
 
 def measure(chain: Chain, orders: Orders, size: int, blocks: int) -> list[float]:
-    """Return the CPU microseconds per order of each phase, their sum, and the process.
+    """Return CPU microseconds per order: one value for each of `PHASES`, then their
+    sum, and then the total of the whole process.
 
-    Senders are recovered first, as on arrival, and then each block is built and
-    committed. Building does the same work as a validator's execution, and also seals a
-    header.
+    For each block, the senders are recovered from the signatures first, as a node does
+    when transactions arrive. The block is then built and committed. Building a block
+    does the same work as validating it, and also computes the header.
     """
     engine = chain.engine
     batches = [orders.take(size) for _ in range(blocks)]
@@ -350,9 +357,10 @@ def measure(chain: Chain, orders: Orders, size: int, blocks: int) -> list[float]
 
 
 def measure_recovery(chain: Chain, orders: Orders, count: int) -> list[float]:
-    """Return the CPU microseconds per sender recovery, in bulk and one at a time.
+    """Return the CPU microseconds to recover one transaction's sender from its
+    signature: first when done in bulk, and then when done one at a time.
 
-    The two methods alternate, and the best run of each is reported.
+    The two methods are run alternately, and the fastest run of each counts.
     """
     engine = chain.engine
     best = [inf, inf]

@@ -9,9 +9,9 @@ distort the result.
 
 The run fails if a transfer is not final within ANSWER_S, if a node grows by more than
 GROWTH_MIB (STRANGERS_MIB for unauthenticated floods), or if a flooding connection is
-not closed. The latency ratio is only reported, because a single disk or host stall
-determines a p99. Each row therefore also shows the slowest fsync of an unrelated file
-and the CPU steal time during the flood.
+not closed. The change in p99 latency is reported but never fails the run, because a
+single disk or host stall can dominate a p99. To reveal such stalls, each row also shows
+the slowest fsync of an unrelated file and the CPU steal time during the flood.
 """
 
 import argparse
@@ -49,13 +49,15 @@ RATE_PER_S = 40.0
 ANSWER_S = 10.0
 FLUSH_EVERY_S = 0.025
 GROWTH_MIB = 96.0
-"""Allowed memory growth: two maximum-size messages in each of four stages, plus a
-margin.
+"""Allowed memory growth of a node during a flood from an authenticated peer. It covers
+two maximum-size messages in each of four processing stages, plus a margin.
 """
 STRANGERS_MIB = 32.0
-"""Allowed memory growth in an unauthenticated flood: half a megabyte per connection."""
+"""Allowed memory growth of a node during a flood of unauthenticated connections. It
+allows half a megabyte per connection.
+"""
 LONGEST_S = 9.0
-"""Maximum lifetime of a flooding or idle connection."""
+"""Seconds within which a node must close a flooding or idle connection."""
 SETTLING_S = 2.0
 LOWEST_PRIORITY = 19
 LONGEST_SLICE_NS = 100_000_000
@@ -70,7 +72,9 @@ class Measured:
     unanswered: int
     peak_mib: dict[str, float]
     flush_ms: float
-    """The slowest fsync of a separate file, measured from when it was due."""
+    """The worst delay of a periodic fsync on an unrelated file, which reveals disk or
+    host stalls.
+    """
     stolen: float
     p50_ms: float = 0.0
 
@@ -86,7 +90,9 @@ class Row:
 
     @property
     def ratio(self) -> float:
-        """The p99 finality latency during the flood, relative to the baseline."""
+        """The p99 finality latency during the flood, divided by the p99 before the
+        flood.
+        """
         return self.during.p99_ms / self.before.p99_ms
 
     @property
@@ -141,7 +147,9 @@ def complaints(rows: Sequence[Row]) -> list[str]:
 
 
 def slowest_flush_ms(folder: Path, ended: threading.Event) -> float:
-    """Fsync a file periodically until `ended` is set; return the longest delay."""
+    """Fsync a file periodically until `ended` is set. Return the longest time, in ms,
+    from when an fsync was scheduled until it completed.
+    """
     slowest_s = 0.0
     with tempfile.TemporaryFile(dir=folder) as file:
         while not ended.is_set():
@@ -159,28 +167,33 @@ def stolen_s() -> float:
 
 
 class Load:
-    """Transfers at a steady rate, each timed from its sending to its receipt."""
+    """Sends transfers at a steady rate, and measures the time until each has a
+    receipt.
+    """
 
     def __init__(self, cluster: Cluster, http: aiohttp.ClientSession) -> None:
         self.cluster = cluster
         self.http = http
         self.accounts = [Account(bytes(known.key)) for known in cluster.accounts]
-        """These accounts sign in native code; `eth_account` would use a third of a
-        core.
+        """The sending accounts. This `Account` class signs in native code, whereas
+        signing with `eth_account` would use a third of a core.
         """
         self.nonces = [0] * len(cluster.accounts)
         self.nodes = list(range(len(cluster.urls)))
         """The indexes of the nodes that receive transfers."""
 
     async def without_last(self) -> None:
-        """Free the last validator's key for a flood: kill the validator or, if it is
-        already down, wait until the ban from the previous flood expires.
+        """Prepare for a flood that uses the last validator's key.
+
+        The first call kills that validator. Later calls wait until the other nodes lift
+        the ban that the previous flood caused for that key.
         """
         last = len(self.cluster.urls) - 1
         if last in self.nodes:
             self.nodes.remove(last)
             await asyncio.to_thread(self.cluster.fault, "kill", self.cluster.names[-1])
-            # Its first missed proposal would distort the baseline.
+            # The killed validator's first missed proposal causes a latency spike. Let
+            # that pass before measuring.
             await self.stretch(SETTLING_S)
         else:
             await asyncio.sleep(BAN_MS / 1000)
@@ -209,7 +222,9 @@ class Load:
         return Measured(p99_ms, lost, peaks, await flush, stolen, median(took_ms))
 
     async def _transfer(self, number: int, due_s: float) -> float:
-        """Send a transfer; return the milliseconds from its due time to its receipt."""
+        """Send a transfer, and return the milliseconds from its scheduled time `due_s`
+        until its receipt.
+        """
         client = number % len(self.nonces)
         url = self.cluster.urls[self.nodes[client % len(self.nodes)]]
         account, nonce = self.accounts[client], self.nonces[client]
@@ -242,7 +257,9 @@ class Load:
 
 
 async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tally]":
-    """Start a flooder. Once it is running, return a task that resolves to its tally."""
+    """Start the flooding process and wait until it runs. Return a task whose result is
+    that process's connection statistics.
+    """
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tools.flooder"),
         *(str(directory), kind, str(seconds)),
@@ -260,12 +277,14 @@ async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tal
 
 
 def _lower_priority() -> None:
-    """Give this process the lowest scheduling priority.
+    """Give the flooding process the lowest CPU priority, so that it does not take CPU
+    time from the nodes.
 
-    Linux divides CPU time among sessions first, and each node has its own session, so a
-    nice value alone is not enough (sched(7), autogroup). A waking node also waits for
-    the flooder's time slice to end unless its own slice is shorter: with nice values
-    alone, a busy loop that sends nothing triples the p99.
+    A nice value alone is not enough, for two reasons. First, Linux divides CPU time
+    among sessions before it considers nice values, and each node has its own session
+    (see "autogroup" in sched(7)). Second, a node that wakes up must wait for the end of
+    the flooder's time slice, unless the node's own slice is shorter. With only a nice
+    value, even a busy loop that sends nothing triples the p99 latency.
     """
     os.nice(LOWEST_PRIORITY)
     os.setsid()
@@ -302,7 +321,8 @@ async def run(directory: Path, seconds: float, kinds: list[str]) -> list[Row]:
         async with aiohttp.ClientSession() as http:
             load = Load(cluster, http)
             await load.stretch(3)
-            # Otherwise 50 ms garbage collection pauses would count as latency.
+            # Exempt the existing objects from garbage collection. Otherwise 50 ms
+            # collection pauses in this process would be measured as latency.
             gc.freeze()
             print(HEADER, flush=True)
             for kind in kinds:
@@ -319,7 +339,9 @@ def run_all(folder: Path, seconds: float, kinds: list[str]) -> list[Row]:
 
 
 def _make_flooders(directory: Path, kinds: list[str]) -> None:
-    """Create separate keys per flood, so that a ban does not affect the next flood."""
+    """Create separate keys for each flood. Nodes ban a key that floods them, so a
+    reused key would be rejected in the next flood.
+    """
     (directory / "flooders").mkdir()
     allowed = []
     for kind in kinds:

@@ -83,7 +83,7 @@ class Tally:
     refused: int = 0
     cut: int = 0
     longest_s: float = 0.0
-    """The longest life of a connection after its first bad byte."""
+    """The longest time for which a node kept a flooding connection open."""
     sent_mb: float = 0.0
 
 
@@ -96,7 +96,9 @@ class Blind:
 
 
 class NotingConnector(aiohttp.TCPConnector):
-    """Keeps the transport of its newest connection, for writing raw bytes to it."""
+    """An aiohttp connector that exposes the transport of its newest connection, so that
+    raw bytes can be written to it.
+    """
 
     transport: asyncio.Transport | None = None
 
@@ -126,7 +128,9 @@ class Flooder:
 
     @contextlib.contextmanager
     def life(self) -> Iterator[None]:
-        """Count a connection and measure its lifetime until the node closes it."""
+        """Count one connection in the statistics, and time how long it lasts until the
+        node closes it.
+        """
         self.tally.made += 1
         began_s = time.monotonic()
         try:
@@ -140,7 +144,9 @@ class Flooder:
     async def stranger(
         self, data: Callable[[], bytes], tls: bool, pause_s: float = 0.0
     ) -> None:
-        """Send `data` repeatedly on an unauthenticated connection."""
+        """Open an unauthenticated connection, and repeatedly send the bytes that
+        `data()` returns.
+        """
         context = TLS if tls else None
         reader, writer = await asyncio.open_connection(
             self.host, self.port, ssl=context
@@ -168,7 +174,9 @@ class Flooder:
             yield made
 
     async def hello(self, session: aiohttp.ClientSession) -> tuple[int, bytes, Hello]:
-        """Send a hello; return the response's status and body, and the hello."""
+        """Send the first message of the peer handshake (`Hello`). Return the response's
+        status and body, and the `Hello` that was sent.
+        """
         identity = ChainIdentity.of(self.genesis)
         hello = Hello(identity, self.key.address, os.urandom(32))
         url = f"https://{self.host}:{self.port}/hello"
@@ -222,7 +230,7 @@ class Flooder:
 
 
 async def read_blocks(flooder: Flooder) -> None:
-    """Request the latest block over JSON-RPC, again as soon as the response arrives."""
+    """Request the latest block over JSON-RPC in a tight loop, one request at a time."""
     url = urlsplit(flooder.place.rpc_url)
     reader, writer = await asyncio.open_connection(url.hostname, url.port)
     with flooder.life(), contextlib.closing(writer):
@@ -236,11 +244,11 @@ async def read_blocks(flooder: Flooder) -> None:
 
 
 async def _until_taken(writer: asyncio.StreamWriter, data: bytes) -> None:
-    """Write data and wait until TCP acknowledges it or the connection ends.
+    """Write data, and wait until TCP acknowledges it or the connection ends.
 
-    A server with a full accept queue drops the last packet of the TCP handshake
-    (tcp_abort_on_overflow in tcp(7)). The client then appears connected although the
-    node holds no connection.
+    This confirms that the node really has the connection. A server with a full accept
+    queue drops the last packet of the TCP handshake (see tcp_abort_on_overflow in
+    tcp(7)), so the client alone can appear to be connected.
     """
     writer.write(data)
     while sys.platform == "linux" and not writer.is_closing():
@@ -254,7 +262,9 @@ Talk = Callable[[Flooder, aiohttp.ClientWebSocketResponse], Awaitable[None]]
 
 
 def saying(made: Callable[[Flooder], bytes], pause_s: float = 0.0) -> Talk:
-    """Return a `Talk` that repeatedly sends the output of `made`."""
+    """Return a coroutine function that repeatedly sends the bytes from `made(flooder)`
+    over a WebSocket.
+    """
 
     async def talk(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
         while True:
@@ -288,7 +298,9 @@ async def pings(flooder: Flooder, socket: aiohttp.ClientWebSocketResponse) -> No
 
 
 async def hang_up(_: Flooder, socket: aiohttp.ClientWebSocketResponse) -> None:
-    """Disconnect right after the handshake, so that the worker reconnects."""
+    """Disconnect right after the handshake. The caller then reconnects, which produces
+    a flood of handshakes.
+    """
     await socket.close()
 
 
@@ -329,7 +341,8 @@ def _votes(flooder: Flooder, key: PrivateKey, count: int) -> bytes:
 
 
 def _strangers_votes(flooder: Flooder) -> bytes:
-    # The votes are repeated because a slow machine signs too few to exceed the limit.
+    # Send each vote eight times. A slow machine cannot sign distinct votes fast enough
+    # to exceed the node's rate limit.
     return 8 * _votes(flooder, PrivateKey.generate(), 50)
 
 
@@ -347,7 +360,9 @@ def _own_vote_again(flooder: Flooder) -> bytes:
 
 
 def _justified(flooder: Flooder) -> bytes:
-    """Return ROUND_CHANGEs with the maximum number of non-validator PREPAREs."""
+    """Return encoded ROUND_CHANGE messages, each padded with the maximum number of
+    PREPARE votes. The votes are invalid, because their signer is not a validator.
+    """
     digest = Hash32(os.urandom(32))
     draft = PrepareDraft(Prepare(flooder.height, 0, digest))
     signed = sign_draft(draft, flooder.domain, flooder.key).signed
@@ -363,7 +378,8 @@ def _justified(flooder: Flooder) -> bytes:
 def _questions(flooder: Flooder) -> bytes:
     hashes = tuple(Hash32(os.urandom(32)) for _ in range(1_000))
     blocks = GetBlocks(random.randrange(2**32), 1, MAX_BLOCKS_PER_ANSWER)
-    # The requests are repeated so that even a CPU-starved flooder exceeds the limit.
+    # Repeat the requests, so that they exceed the node's rate limit even if this
+    # process gets little CPU time.
     return 10 * (encode(GetTransactions(1, hashes)) + encode(blocks))
 
 
@@ -412,7 +428,9 @@ READ_REQUEST = (
     b"Content-Length: %d\r\n\r\n%b" % (len(READ), READ)
 )
 PACE_S = 0.04
-"""Pause between batches of 18 votes, which keeps their cost just below FRAMES_PER_S."""
+"""Seconds between batches of 18 votes. This rate stays just below the node's per-peer
+rate limit, `FRAMES_PER_S`.
+"""
 
 Attack = Callable[[Flooder], Awaitable[None]]
 
@@ -482,8 +500,8 @@ FLOODS = {
     "a validator's vote again": Flood(_talk(saying(_own_vote_again)), key="validator"),
     "a validator's votes": Flood(_talk(saying(_own_votes)), key="validator"),
 }
-"""The floods by name. Those that use a validator's key come last, because that
-validator is killed first.
+"""All kinds of flood, by name. The floods that use a validator's key come last, because
+that validator is killed before them and is not restarted.
 """
 
 

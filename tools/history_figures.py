@@ -1,13 +1,15 @@
-"""What a long history costs, in CPU time of real node processes.
+"""Measures how a long chain affects the CPU time of real node processes.
 
-`python -m tools.history_figures` writes two chains, of 40,000 and 400,000 orders, and
-prints the CPU time of an old order's history and of an old balance on both. On the
-longer one it also prints the CPU time of joining by replay and from a snapshot, and the
-log index's share of a validator's CPU time under load. It takes about ten minutes and
-needs Linux and the native executor.
+`python -m tools.history_figures` writes two chains, of 40,000 and 400,000 orders. On
+both, it measures the CPU time to query an old order's logs and an old balance. On the
+longer chain, it also measures the CPU time for a new node to join, both by replaying
+the blocks and from a snapshot, and the fraction of a validator's CPU time that goes
+into the log index under load. A run takes about ten minutes, and needs Linux and the
+native executor.
 
-An order resembles the shop's: five new slots, a counter, and a log with four topics.
-Blocks have 100 orders and the signature of one validator.
+Each test order resembles one of the real shop: it writes five new storage slots,
+increments a counter, and emits a log with four topics. Each block has 100 orders and is
+signed by a single validator.
 """
 
 import argparse
@@ -47,15 +49,21 @@ LIVE_ORDERS = 20_000
 DEADLINE_S = 1_200.0
 STEPS = ("write", "reads", "replay", "snapshots", "index")
 ORDER_CODE = bytes.fromhex(
-    "5f355f52"  # the reference, in memory
-    "5f546001018060005560205f20"  # counter + 1; keccak of the reference: [n, base]
-    + "".join(f"818160{at:02x}0155" for at in range(5))  # slot base + at = n
-    + "505f35338260aa60e05fa400"  # LOG4(0xaa, n, caller, reference), STOP
+    "5f355f52"  # Copy the order's id from the call data to memory.
+    # Increment the order counter to n, and hash the order's id to get the first storage
+    # slot, `base`. The stack is then [n, base].
+    "5f546001018060005560205f20"
+    # Store n in the five storage slots that start at `base`.
+    + "".join(f"818160{at:02x}0155" for at in range(5))
+    # Emit a log with the topics (0xaa, n, caller, order id), and stop.
+    + "505f35338260aa60e05fa400"
 )
 
 
 def write_chain(directory: Path, count: int) -> None:
-    """A single validator whose chain has `count` orders."""
+    """Create a single-validator node in `directory` whose chain contains `count`
+    orders.
+    """
     rpc, p2p = free_ports(2, "127.0.0.1")
     settings = {"rpc.port": rpc, "metrics.port": 0}
     validator = create_node(directory, f"127.0.0.1:{p2p}", settings).address
@@ -75,7 +83,7 @@ def write_chain(directory: Path, count: int) -> None:
 
 
 class Running:
-    """A node process, with its JSON-RPC address and CPU time."""
+    """A running node process, with access to its JSON-RPC URL and its CPU time."""
 
     def __init__(self, directory: Path, process: psutil.Popen) -> None:
         self.directory, self.process = directory, process
@@ -88,7 +96,9 @@ class Running:
         return float(sum(self.process.cpu_times()[:2]))
 
     def index_cpu_s(self) -> float:
-        """CPU time of the thread that writes the log index."""
+        """Return the CPU seconds used by the node's thread that writes the log
+        index.
+        """
         for thread in self.process.threads():
             name = Path(f"/proc/{self.process.pid}/task/{thread.id}/comm").read_text()
             if name.strip() == "maintenance":
@@ -96,7 +106,9 @@ class Running:
         raise RuntimeError("the node has no maintenance thread")
 
     def wait_until_indexed(self, height: int) -> None:
-        """Wait until the node answers, and has the blocks and their log index."""
+        """Wait until the node has indexed the logs of all blocks up to `height`, and
+        responds to JSON-RPC.
+        """
         deadline = time.monotonic() + DEADLINE_S
         path = self.directory / "blocks" / "logs.db"
         while time.monotonic() < deadline and self.process.poll() is None:
@@ -116,7 +128,9 @@ class Running:
 
 @contextmanager
 def running(directory: Path, *words: object) -> Iterator[Running]:
-    """Run a node by a command, by default `start`."""
+    """Run a node for the duration of the `with` block. `words` are the arguments for
+    `chandlery`, by default `start DIRECTORY`.
+    """
     command = [*PROGRAM, *map(str, words or ("start", directory))]
     with (
         directory.with_suffix(".out").open("w") as out,
@@ -129,7 +143,10 @@ def running(directory: Path, *words: object) -> Iterator[Running]:
 
 
 def read_costs(node: Running, blocks: int) -> tuple[float, float]:
-    """CPU seconds per order history and per balance, in the first `blocks` blocks."""
+    """Return the node's CPU seconds per query for an old order's logs, and per query
+    for an old balance. `blocks` is the number of the chain's oldest blocks that are
+    queried.
+    """
     url, buyer = node.url, f"0x{Orders().keys[1].address.hex()}"
     heights = [1 + at % blocks for at in range(QUERIES)]
     began = node.cpu_s()
@@ -146,7 +163,9 @@ def read_costs(node: Running, blocks: int) -> tuple[float, float]:
 
 
 def join_cost(source: Running, height: int, *words: object) -> float:
-    """CPU seconds of a new node until it has reached and indexed a height."""
+    """Return the CPU seconds that a new node needs to sync from `source` and index the
+    blocks up to `height`.
+    """
     directory = source.directory.with_name("joined")
     shutil.rmtree(directory, ignore_errors=True)
     genesis, peer = source.directory / "genesis.json", own_line(source.directory).line
@@ -158,7 +177,9 @@ def join_cost(source: Running, height: int, *words: object) -> float:
 
 
 def index_share(node: Running, count: int) -> float:
-    """The log index's share of the node's CPU time for LIVE_ORDERS more orders."""
+    """Send `LIVE_ORDERS` more orders, and return the fraction of the node's CPU time
+    that went into writing the log index.
+    """
     orders, url = Orders(), node.url
     accounts = [f"0x{key.address.hex()}" for key in orders.keys]
     nonces = (call(url, "eth_getTransactionCount", at, "latest") for at in accounts)
@@ -175,7 +196,9 @@ def index_share(node: Running, count: int) -> float:
 
 
 def _send(url: str, raws: Sequence[bytes]) -> Any:
-    """Submit a batch and return the hash of its last transaction."""
+    """Send raw transactions in one JSON-RPC batch, and return the hash of the last
+    one.
+    """
     request = {"jsonrpc": "2.0", "method": "eth_sendRawTransaction"}
     batch = [
         {**request, "id": at, "params": [f"0x{raw.hex()}"]}
@@ -188,7 +211,7 @@ def _send(url: str, raws: Sequence[bytes]) -> Any:
 
 
 def measure(folder: Path, small: int, steps: Sequence[str]) -> None:
-    """Print the figures of the steps."""
+    """Run the measurements named in `steps`, and print their results."""
     large = 10 * small
     chains = {count: folder / f"orders-{count}" for count in (small, large)}
     for count, directory in chains.items():
@@ -224,7 +247,7 @@ def _measure_long_chain(node: Running, count: int, steps: Sequence[str]) -> None
 
 
 def main() -> None:
-    """Parse the arguments and measure."""
+    """Parse the command line and run the measurements."""
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
     parser.add_argument("--orders", type=int, default=40_000, help="shorter chain")
     parser.add_argument("--folder", type=Path, help="keep and reuse the chains here")

@@ -3,20 +3,21 @@
     python -m tools.overload [VISITS] [--target NAME] [--times 1.5 2 3] [--seconds 30]
     make overload [VISITS=800]
 
-VISITS is the target's maximum sustained rate on this machine, in sessions per second.
-If it is omitted, the load sweep of the `standard` scenario finds it in about five
-minutes. That scenario's sessions are offered at this rate, then at each multiple in
-`--times`, and finally at the original rate with read-only sessions that fill it up to
-the highest multiple. Each load gets a freshly started target and takes about a minute.
+VISITS is the target deployment's maximum sustained rate on this machine, in sessions
+per second. If it is omitted, the load sweep of the `standard` scenario finds it in
+about five minutes. The tool runs that scenario at VISITS, and then at each multiple of
+VISITS in `--times`. A last run reaches the highest multiple by adding only read-only
+sessions to VISITS. Each run starts a fresh deployment and takes about a minute.
 
 The tool fails if an accepted order is missing afterwards, if a chain produces no block
-for SILENCE_MAX_S, or if a component's memory exceeds that of the first load by more
-than GROWTH_MAX_MIB. Throughput and latency are only printed, as ratios to that load.
+for SILENCE_MAX_S seconds, or if a component uses over GROWTH_MAX_MIB more memory than
+in the first run. Throughput and latency are printed relative to the first run, but
+never cause a failure.
 
-The generator is one process and shares the cores with the target; the column `came`
-shows how much of the load it delivered. If it cannot deliver three times the target's
-maximum, throttle the target: `--cgroup FOLDER` moves its processes into a writable
-cgroup that you have given a CPU quota.
+The load generator is one process and shares the cores with the deployment. The column
+`came` shows how much of the planned load it delivered. If the generator is too slow to
+overload the deployment, throttle the deployment: `--cgroup FOLDER` moves its processes
+into a writable cgroup that you have given a CPU quota.
 """
 
 import argparse
@@ -49,15 +50,17 @@ from chandlery.bench.workload.scenario import (
 )
 
 SILENCE_MAX_S = 5.0
-"""Longest allowed gap between blocks. A longer one means more than two rounds at the
-default timeout, or a missed empty block.
+"""Longest allowed time between blocks. At the default settings, a longer gap means that
+a block took more than two consensus rounds, or that a periodic empty block was missed.
 """
 GROWTH_MAX_MIB = 512.0
-"""Maximum memory growth of a component. The limits of a node's pool, requests and
-responses add up to about half of this.
+"""Maximum allowed memory growth of a component under overload. It is about twice the
+sum of a node's memory limits for its transaction pool, requests and responses.
 """
 LATE_MAX_S = 1.0
-"""A session that the generator starts later than this does not count as delivered."""
+"""A client session counts as part of the delivered load only if the load generator
+starts it at most this many seconds late.
+"""
 CAME_MIN = 0.99
 MEMBERS = "cgroup.procs"
 HEAD = (
@@ -68,7 +71,7 @@ HEAD = (
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The results of one load, after its warm-up."""
+    """The results at one load level, excluding the warm-up period."""
 
     name: str
     visits_per_s: float
@@ -89,7 +92,9 @@ class Row:
 def loads(
     target: str, visits_per_s: float, times: Sequence[float], seconds: float
 ) -> dict[str, Scenario]:
-    """Return the scenarios by name. The first is the reference for the others."""
+    """Return a benchmark scenario for each load level, by name. The first is the
+    maximum sustained rate, against which the overloads are compared.
+    """
     standard = load_scenario(find_scenario("standard"))
     usual = replace(standard, phases=replace(standard.phases, baseline_s=seconds))
     found = {
@@ -104,7 +109,9 @@ def loads(
 
 
 async def confine(running: Running, cgroup: Path) -> None:
-    """Move all of a target's processes into a cgroup, which their children inherit."""
+    """Move all processes of a deployment into a cgroup. Child processes that start
+    later inherit the cgroup.
+    """
     control = Control(str(running.descriptor.control))
     try:
         pids = [state.pid for state in await control.components() if state.pid]
@@ -124,7 +131,9 @@ async def started(
     terminal: Terminal,
     cgroup: Path | None,
 ) -> AsyncIterator[Running]:
-    """Start a target with preloaded orders, writing its logs to `folder`."""
+    """Start a deployment and preload it with past orders. Its logs are written to
+    `folder`.
+    """
     launcher = Launcher(target, folder)
     try:
         running = await launcher.start()
@@ -155,7 +164,9 @@ async def highest_rate(
     terminal: Terminal,
     cgroup: Path | None = None,
 ) -> float | None:
-    """Run a load sweep, and return the maximum sustained sessions/s or None."""
+    """Search for the highest rate that the deployment sustains. Return it in sessions
+    per second, or None if no rate was sustained.
+    """
     probes: list[ProbeResult] = []
     async with started(target, scenario, folder, terminal, cgroup) as running:
         while rate := rate_after(scenario, probes):
@@ -204,7 +215,9 @@ def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
 
 
 def kept(row: Row, usual: Row) -> float:
-    """Return a row's throughput as a fraction of the reference load's."""
+    """Return the throughput in `row` as a fraction of the throughput in `usual`, the
+    row without overload.
+    """
     return row.orders_per_s / usual.orders_per_s if usual.orders_per_s else 0.0
 
 
@@ -220,7 +233,7 @@ def line(row: Row, usual: Row) -> str:
 
 
 def complaints(row: Row, usual: Row) -> Iterator[str]:
-    """Yield a message for each condition that a load violated."""
+    """Yield a message for each check that failed at one load level."""
     if row.peak_mib - usual.peak_mib > GROWTH_MAX_MIB:
         yield f"a component grew by {row.peak_mib - usual.peak_mib:.0f} MiB"
     if row.silence_s is not None and row.silence_s > SILENCE_MAX_S:
@@ -243,7 +256,9 @@ def searched(target: str, folder: Path, cgroup: Path | None) -> float:
 def main(
     target: str, planned: dict[str, Scenario], out: Path, cgroup: Path | None = None
 ) -> int:
-    """Run each load and print its row. Return 1 if any violated a condition."""
+    """Run each load level and print the results. Return 1 if any check failed, else
+    0.
+    """
     terminal, rows = Terminal(), []
     for number, (name, scenario) in enumerate(planned.items(), 1):
         terminal.prefix = f"{number}/{len(planned)} {name}: "

@@ -51,7 +51,9 @@ def published_folders() -> list[Path]:
 
 
 def headline_run() -> RunResult:
-    """Return the README's run: the first published one with a sweep and a fault."""
+    """Return the benchmark run that the README summarizes: the first published run that
+    has both a throughput sweep and a fault experiment.
+    """
     runs = (read_run(RunFolder.open(folder)) for folder in published_folders())
     return next(run for run in runs if run.scenario.knee and experiments_of(run))
 

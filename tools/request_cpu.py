@@ -41,7 +41,9 @@ REQUEST = b"POST / HTTP/1.1\r\nHost: localhost\r\n" + BODY
 RESPONSE = b"HTTP/1.1 200 OK\r\n" + BODY
 BARE = "a bare server"
 UNLIMITED = {"CHANDLERY_RPC_RATE_PER_S": "1000000"}
-"""Lifts the per-address rate limit, because all clients share one address."""
+"""Raises the node's per-address rate limit, which all test clients would otherwise
+share.
+"""
 
 
 class Bare(asyncio.Protocol):
@@ -82,7 +84,9 @@ class Server:
 
 @contextmanager
 def bare_server() -> Iterator[Server]:
-    """Run the bare server in a separate process for the duration of the block."""
+    """Run the minimal reference server in a separate process for the duration of the
+    `with` block.
+    """
     command = [sys.executable, "-m", "tools.request_cpu", "--bare"]
     root = Path(__file__).parents[1]
     with subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE) as process:
@@ -107,8 +111,8 @@ def ask(clients: list[socket.socket], ids: Iterator[int]) -> None:
 
 
 def costs_us(servers: Mapping[str, Server], requests: int) -> dict[str, float]:
-    """Return each server's CPU microseconds per request, over at least `requests`
-    requests. The first batch is a warm-up and is not counted.
+    """Return each server's CPU microseconds per request. `requests` is the minimum
+    number of requests to measure; an initial warm-up batch is not counted.
     """
     turns, ids = -(-requests // (ROUNDS * CONNECTIONS)), count()
     used_s = dict.fromkeys(servers, 0.0)

@@ -48,7 +48,8 @@ DOWN_S = 10.0
 PAUSE_S = 2.0
 PROGRESS_LINES = 20
 WARM_UP_BLOCKS = 10_000
-"""Blocks before a process counts as warm. System contracts store the last 8,191 block
+"""Number of blocks after a node starts during which its memory growth is ignored,
+because its caches are still filling. System contracts store the last 8,191 block
 hashes, and a node keeps the last 1,024 blocks in memory.
 """
 MILLION = 1_000_000
@@ -57,13 +58,17 @@ KINDS = ("memory", "disk", "logs", "files")
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One measurement of a node. `pid` distinguishes its runs between restarts."""
+    """One measurement of a node's resource use. `pid` changes whenever the node is
+    restarted.
+    """
 
     node: str
     pid: int
     height: int
     values: tuple[float, ...]
-    """The values in the order of KINDS: three sizes in megabytes, then open files."""
+    """The measured values, in the order of `KINDS`: memory, disk and log size in
+    megabytes, and the number of open files.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +85,11 @@ class Slope:
 
 
 def slope_of(lives: Iterable[Sequence[tuple[float, float]]]) -> Slope:
-    """Fit (height, value) points by least squares, with one common slope and a separate
-    intercept for each process lifetime.
+    """Return the least-squares slope of resource use against block height.
+
+    Each item of `lives` holds the (height, value) points of one process. All processes
+    share the slope, but each has its own intercept, because a restart resets resources
+    such as memory.
     """
     xx = xy = yy = 0.0
     freedom = -1
@@ -117,8 +125,10 @@ def slopes_of(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
 def _lives(
     samples: Sequence[Sample], at: int, is_of_process: bool
 ) -> list[list[tuple[float, float]]]:
-    """Group a node's points for `slope_of`: by process and without the warm-up if
-    `is_of_process`, and otherwise into one group.
+    """Group a node's (height, value) points for the fit in `slope_of`.
+
+    If `is_of_process` is true, there is one group per process, without the points from
+    that process's warm-up. Otherwise all points form one group.
     """
     lives: dict[int, list[tuple[float, float]]] = defaultdict(list)
     for sample in samples:
@@ -207,7 +217,9 @@ async def soak(directory: Path, seconds: float) -> list[Sample]:
 
 
 async def count_blocks(directory: Path, seconds: float, blocks: int) -> list[Sample]:
-    """Run for `blocks` blocks or at most `seconds`, and return the samples."""
+    """Run the network until it reaches the height `blocks` or the time limit `seconds`,
+    and return the samples.
+    """
     samples: list[Sample] = []
     with accelerated(directory) as (cluster, places):
         began, told, height = time.monotonic(), 0, 0
@@ -227,7 +239,9 @@ async def count_blocks(directory: Path, seconds: float, blocks: int) -> list[Sam
 
 
 def gains(samples: Sequence[Sample], blocks: int) -> dict[str, float]:
-    """Return each node's memory growth in MB since the first tenth of the blocks."""
+    """Return each node's memory growth in MB, from a tenth of the way through the run
+    to its end.
+    """
     memory: dict[str, tuple[list[float], list[float]]] = defaultdict(lambda: ([], []))
     for sample in samples:
         before, after = memory[sample.node]

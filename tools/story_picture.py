@@ -1,6 +1,6 @@
-"""Records the published story with every trial, then takes the README's picture.
+"""Records `chandlery story` for the documentation, and takes the README's screenshot.
 
-make picture
+Run it with `make picture`.
 """
 
 import base64
@@ -28,7 +28,7 @@ SHOWN = {"x": 0, "y": 0, "width": 1920, "height": 1080, "scale": 2 / 3}
 ADDRESS = re.compile(r"http://127\.0\.0\.1:\d+/")
 PATIENCE_S = 180.0
 CALM_S = 4.0
-"""Seconds that are recorded before and after each action."""
+"""Seconds to keep recording before and after each of the presenter's actions."""
 REMEDIES = {"kill": "restart", "cut": "join"}
 
 
@@ -41,21 +41,29 @@ class Teller:
         self.book = json.load(urlopen(f"{url}book.json"))
 
     def tell(self) -> None:
-        """Play every chapter, including the optional ones, and every trial."""
+        """Play every chapter, including the optional ones, and perform each chapter's
+        experiments.
+        """
         for number, chapter in enumerate(self.book["chapter"]):
             print(f"recording {chapter['name']}", flush=True)
             self._ask({"chapter": number})
             self._until(lambda state, n=number: state["at"] == n and _sells(state))
             if chapter is not self.book["chapter"][-1]:
-                # Starting the next shop would slow this one during its trials.
+                # Wait until the next chapter's shop has started in the background. Its
+                # startup would otherwise slow down the current shop during the
+                # experiments.
                 self._until(lambda state: state["is_next_ready"])
             self._watch(CALM_S)
             for trial in chapter["trial"]:
                 self._try(trial)
 
     def _try(self, trial: dict[str, Any]) -> None:
-        """Do a trial's action, and undo it. The recording rests on the last frame
-        before each action, so every step waits until its result is on screen."""
+        """Perform one experiment of a chapter, such as killing a server, and then undo
+        it.
+
+        A replay pauses on the last frame before each action. Each step therefore waits
+        until its result is visible, so that the paused frame shows that result.
+        """
         number, parts = trial["shop"], [*trial["also"], trial["part"]]
         remedy = REMEDIES.get(trial["action"])
 
@@ -80,7 +88,9 @@ class Teller:
             print(f"  '{trial['do']}' ended as {outcome}, not as {trial['expect']}")
 
     def _ask(self, wish: dict[str, Any]) -> int | None:
-        """Send an action; returns the number of the event that it caused."""
+        """Send a presenter's action to the server. Return the sequence number of the
+        resulting event, if any.
+        """
         with urlopen(Request(f"{self._url}act", json.dumps(wish).encode())) as answer:
             event: int | None = json.load(answer).get("event")
         return event
@@ -90,7 +100,9 @@ class Teller:
         self._until(lambda _: time.monotonic() > end)
 
     def _until(self, wanted: Any) -> Any:
-        """Wait for a state for which `wanted` returns a true value, and return it."""
+        """Wait for a page state for which `wanted(state)` is truthy, and return that
+        truthy value.
+        """
         return wait_until(lambda: wanted(self._next()), "the story", PATIENCE_S, 0.0)
 
     def _next(self) -> dict[str, Any]:

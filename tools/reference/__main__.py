@@ -16,7 +16,9 @@ PAGES: dict[str, tuple[str, Callable[[], Iterable[str]]]] = {
     "json-rpc.md": ("JSON-RPC reference", json_rpc.blocks),
     "python.md": ("Python API reference", python.blocks),
 }
-"""Each page's title, and the function that yields its blocks of Markdown."""
+"""For each reference page, by file name: its title, and the function that yields its
+Markdown.
+"""
 
 
 def render(name: str) -> str:

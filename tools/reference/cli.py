@@ -1,4 +1,4 @@
-"""Arranges the help texts of all commands."""
+"""Generates the command-line reference from the help texts of all commands."""
 
 import argparse
 import pkgutil
@@ -13,9 +13,10 @@ from tools.reference.source import ROOT, UNDESCRIBED, descriptions
 
 
 def parsers() -> dict[str, argparse.ArgumentParser]:
-    """Return the parser of each command in pyproject.toml.
+    """Return the argument parser of each command that pyproject.toml declares.
 
-    The installed entry points are not used, because other packages can add to them.
+    The commands are read from pyproject.toml rather than from the installed entry
+    points, so that commands from other packages do not appear in the reference.
     """
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     found: dict[str, argparse.ArgumentParser] = {}
@@ -56,10 +57,10 @@ def blocks() -> Iterator[str]:
 def command(
     parser: argparse.ArgumentParser, title: str, usage: str, listed_as: str = ""
 ) -> Iterator[str]:
-    """Yield the section of a command, and those of its subcommands.
+    """Yield the Markdown section for a command, followed by those for its subcommands.
 
-    `usage` is what precedes the command's own arguments on a command line, and
-    `listed_as` is its help text in the parent's list of subcommands.
+    `usage` is the part of the command line before this command's own arguments.
+    `listed_as` is this command's help text in its parent's list of subcommands.
     """
     arguments, subcommands = [], []
     for action in parser._actions:
@@ -106,8 +107,11 @@ def _names(action: argparse.Action) -> str:
 
 
 def _description(parser: argparse.ArgumentParser, action: argparse.Action) -> str:
-    """Return an argument's help text, its choices, and the options that it excludes."""
-    if not action.help or re.fullmatch(r"\(.*\)", action.help):  # only a default
+    """Return an argument's help text, followed by its allowed values and any options
+    that are mutually exclusive with it.
+    """
+    # A help text that is only "(default: ...)" does not count as a description.
+    if not action.help or re.fullmatch(r"\(.*\)", action.help):
         return f"{parser.prog}: {UNDESCRIBED}"
     parts = [action.help % vars(action)]
     if action.choices and not all(str(one) in parts[0] for one in action.choices):

@@ -1,4 +1,6 @@
-"""Arranges the keys of node.toml and genesis.json, and the environment variables."""
+"""Generates the configuration reference: the keys of node.toml and genesis.json, and
+the environment variables.
+"""
 
 from collections.abc import Iterator
 from dataclasses import asdict, fields
@@ -10,7 +12,7 @@ from tools.reference.source import details, docstring
 
 
 def blocks() -> Iterator[str]:
-    """Yield the sections of the page."""
+    """Yield the Markdown blocks of the configuration reference."""
     yield "## Sources and precedence"
     yield details(docstring(config))
     yield "## node.toml"
@@ -37,7 +39,9 @@ def blocks() -> Iterator[str]:
 
 
 def _restricted_types(section: str) -> dict[str, str]:
-    """Return the allowed values of a section's keys with choices or a minimum."""
+    """Describe the allowed values of each node.toml key in `section` that has a fixed
+    set of choices or a minimum.
+    """
     types = {key: f"integer, {n:,} or more" for key, n in config.MINIMUMS.items()}
     types |= {key: ", ".join(map(value, all_)) for key, all_ in config.CHOICES.items()}
     return {key.removeprefix(f"{section}."): text for key, text in types.items()}

@@ -1,7 +1,7 @@
-"""Arranges the JSON-RPC methods and error codes.
+"""Generates the JSON-RPC reference: the methods and the error codes.
 
-The methods come from the real method tables, which are built around a dev chain. A
-method's description is the docstring of its handler.
+The list of methods is read from the servers' real dispatch tables, for which a
+temporary dev chain is started. A method's description is the docstring of its handler.
 """
 
 import asyncio
@@ -24,7 +24,9 @@ from tools.reference.markdown import codes, table
 from tools.reference.source import descriptions, details, docstring, summary
 
 STANDARD = ("eth_", "net_", "web3_")
-"""The namespaces whose methods need a description only if they are not standard."""
+"""Prefixes of the standard Ethereum methods. Such a method needs no docstring; without
+one, the reference describes it as "Standard."
+"""
 SERVERS = ("Node", "Public port", "Dev chain", "Gateway")
 CHEATS = "cheats"
 INTRODUCTION = """\
@@ -40,7 +42,9 @@ marked "Standard" follows the usual Ethereum JSON-RPC API.
 
 
 class Method(NamedTuple):
-    """A handler, with all its names and whether each of SERVERS offers it."""
+    """One JSON-RPC method in the reference: its names (including aliases), whether each
+    server in `SERVERS` offers it, and its description.
+    """
 
     names: list[str]
     offered: tuple[bool, ...]
@@ -68,7 +72,8 @@ def blocks() -> Iterator[str]:
     yield details(docstring(errors))
     texts = descriptions(errors)
     names = [name for name in texts if type(getattr(errors, name)) is int]
-    names.remove("LEGACY_LIST")  # It is the module's only other integer.
+    # `LEGACY_LIST` is the only integer in `errors` that is not an error code.
+    names.remove("LEGACY_LIST")
     rows = ((str(getattr(errors, name)), texts[name]) for name in names)
     yield table(("Code", "Meaning"), rows)
 
@@ -99,7 +104,9 @@ def _table_of(service: RpcService) -> Methods:
 
 
 def _section(methods: list[Method], servers: Sequence[str]) -> Iterator[str]:
-    """Yield a table of methods, and a subsection for each that has a long text."""
+    """Yield a table of methods. A method whose description contains a list or a code
+    block also gets its own subsection.
+    """
     rows, long = [], []
     for names, offered, text in methods:
         if "\n- " in text or "\n    " in text:
@@ -112,7 +119,9 @@ def _section(methods: list[Method], servers: Sequence[str]) -> Iterator[str]:
 
 
 def _abbreviated(names: list[str]) -> list[str]:
-    """Write a name that exists under every cheat prefix once, as `*_name`."""
+    """Shorten a method's list of aliases. If the method exists under every prefix in
+    `PREFIXES` (such as `anvil_`), those aliases are replaced by a single `*_name`.
+    """
 
     def short(name: str) -> str:
         rest = name.partition("_")[2]

@@ -43,12 +43,16 @@ def codes(names: Iterable[object]) -> str:
 
 
 def value(given: object) -> str:
-    """Return a default value as TOML and JSON write it, or "" if there is none."""
+    """Format a default value as a Markdown code span in JSON syntax, or return "" if
+    there is no default.
+    """
     return "" if given is MISSING or given is None else f"`{json.dumps(given)}`"
 
 
 def type_name(hint: Any) -> str:
-    """Return the values that an annotation allows, such as "integer, 1 to 100"."""
+    """Describe the values that a type annotation allows, such as "integer, 1 to
+    100".
+    """
     origin, arguments = get_origin(hint), get_args(hint)
     if origin in (Union, UnionType):
         return " or ".join(type_name(one) for one in arguments if one is not NoneType)
@@ -74,9 +78,11 @@ def field_table(
     types: Mapping[str, str] | None = None,
     keys: Mapping[str, str] | None = None,
 ) -> str:
-    """Return a table of a dataclass's fields, as a TOML or JSON file has them.
+    """Return a Markdown table that documents a dataclass's fields as the keys of a TOML
+    or JSON file.
 
-    The optional mappings override a field's default, its type and its key in the file.
+    `defaults`, `types` and `keys` override the default, type and key shown for
+    individual fields.
     """
     hints, texts = get_type_hints(record, include_extras=True), descriptions(record)
     return table(

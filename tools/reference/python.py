@@ -1,4 +1,6 @@
-"""Arranges the public Python API. The lists in this module define what is public."""
+"""Generates the Python API reference. The lists in this module define which names are
+public.
+"""
 
 import importlib
 from collections.abc import Iterator
@@ -56,7 +58,9 @@ INTERNAL = {
     *("made_by", "project", "repeat", "require_code", "reverted", "steps", "title"),
     "view_overrides",
 }
-"""Members of CLASSES that only the plugin itself uses."""
+"""Members of the classes in `CLASSES` that are left out of the reference, because only
+the pytest plugin itself uses them.
+"""
 EXTENSION_POINTS = {
     "chandlery.central_baseline.rungs": ("RUNGS",),
     "chandlery.bench.targets.spec": ("CENTRAL_RUNGS", "TargetSpec"),
@@ -64,7 +68,9 @@ EXTENSION_POINTS = {
     "chandlery.bench.workload.scenario": ("FAULT_KINDS",),
     "chandlery.bench.faults.injector": ("KINDS", "FaultInjector", "capabilities"),
 }
-"""The names that the guide to adding a topology, target or fault refers to."""
+"""The names to document as extension points, by module. The guide to adding a topology,
+benchmark target or fault refers to them.
+"""
 INTRODUCTION = """\
 This page defines chandlery's public Python API. Anything that it does not list is
 internal. The [testing guide](../testing.md) has examples. `DevChain` can also be
@@ -72,7 +78,7 @@ imported from `chandlery` itself."""
 
 
 def blocks() -> Iterator[str]:
-    """Yield the sections of the page."""
+    """Yield the Markdown blocks of the Python API reference."""
     yield INTRODUCTION
     yield from _plugin()
     yield "## Dev chain settings"

@@ -1,4 +1,4 @@
-"""Arranges the fields of scenario files and of target descriptors."""
+"""Generates the reference for benchmark scenario files and for descriptor.json."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -34,7 +34,7 @@ DESCRIPTOR_PARTS: dict[str, type] = {
 
 
 def blocks() -> Iterator[str]:
-    """Yield the sections of the page."""
+    """Yield the Markdown blocks of the scenario reference."""
     yield "## Scenario files"
     yield details(docstring(settings))
     shipped = sorted(settings.SHIPPED.glob("*.toml"))
@@ -62,7 +62,9 @@ def blocks() -> Iterator[str]:
 
 
 def _defaults(name: str) -> dict[str, Any]:
-    """Return the values that a scenario gets if it leaves out the keys of a table."""
+    """Return the default values of the keys in the scenario file's TOML table `name`,
+    or of the top-level keys if `name` is "".
+    """
     sources = read_toml(settings.DEFAULTS), settings.PREFERRED
     tables = (source.get(name) if name else source for source in sources)
     return {k: v for each in tables if isinstance(each, dict) for k, v in each.items()}

@@ -1,7 +1,7 @@
-"""Reads docstrings and signatures from the source code.
+"""Reads docstrings and signatures from the syntax tree of the source code.
 
-Python discards the docstrings of fields and constants, and its versions format
-signatures differently, so both are taken from the syntax tree.
+Runtime introspection is not enough: Python discards the docstrings of fields and
+constants, and different Python versions format signatures differently.
 """
 
 import ast
@@ -34,7 +34,8 @@ def body_of(owner: type | ModuleType) -> list[ast.stmt]:
 def docstring(owner: Any) -> str:
     """Return the docstring of a module, class or function, without its indentation."""
     if isinstance(owner, type):
-        # A dataclass without a docstring has a generated `__doc__`.
+        # Read the source instead of `__doc__`, because `dataclass` generates a
+        # `__doc__` for a class that has no docstring.
         return _text_of(body_of(owner)[0])
     return inspect.cleandoc(owner.__doc__ or UNDESCRIBED).strip()
 
