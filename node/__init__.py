@@ -1,6 +1,7 @@
 """The blockchain node: consensus, execution, networking, JSON-RPC, local networks."""
 
-if __name__ == "node":  # The checkout's folder was imported under its former name.
+# True if a source checkout was imported as `node`, the former name of `chandlery.node`.
+if __name__ == "node":
     from chandlery.common.former import hand_over
 
     hand_over(__name__)

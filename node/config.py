@@ -51,11 +51,15 @@ _SERVICE_VARIABLE = re.compile(r".+_(?:SERVICE_(?:HOST|PORT)|PORT_\d+_(?:TCP|UDP
 
 
 AUTO = "auto"
-"""The value of `[p2p] address` that selects the address at which peers see the node."""
+"""The value of `[p2p] address` that tells the node to advertise the IP address from
+which its peers see it connect.
+"""
 
 
 class ConfigError(ValueError):
-    """A setting is invalid. The message names it, its source and the expected value."""
+    """A setting is invalid. The message gives the setting's name, where it was set, and
+    the expected value.
+    """
 
     exit_code = 2
 
@@ -69,9 +73,10 @@ class P2pConfig:
     port: int = 30301
     """The TCP port on which the node listens for peers."""
     address: str = ""
-    """The `HOST:PORT` at which other nodes reach this one, if it differs from `host`
-    and `port`. `auto` selects the address at which peers see the node. Peers gossip it,
-    so nobody has to edit `peers` when it changes.
+    """The `HOST:PORT` at which other nodes reach this one, if that differs from `host`
+    and `port`. `auto` selects the IP address from which peers see this node connect.
+    Nodes gossip this value, so other operators need not edit their `peers` setting when
+    it changes.
     """
     peers: tuple[str, ...] = ()
     """The peers to dial, each as `0x<node address>@host:port`."""
@@ -82,11 +87,13 @@ class P2pConfig:
     max_peers: int = 64
     """Maximum number of connected validators and invited nodes."""
     max_followers: int = 16
-    """Maximum number of connected followers without an invitation, on a network that is
-    open to them.
+    """Maximum number of connected non-validator nodes that have no invitation. It
+    applies only if the network's genesis lets anyone connect.
     """
     standby_ms: int = 25
-    """A retired setting, which is accepted and ignored."""
+    """An obsolete setting. It is accepted, so that old files still load, but has no
+    effect.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,12 +115,12 @@ class RpcConfig:
     cors_origins: tuple[str, ...] = ()
     """The origins of other web pages that may send requests. `*` allows any origin."""
     max_body_bytes: int = 10_000_000
-    """Maximum size of a request body or WebSocket message. The default is twice geth's,
-    to fit calls that override the code of many contracts.
+    """Maximum size of a request body or WebSocket message. The default is twice geth's
+    limit, to allow for `eth_call` requests that override the code of many contracts.
     """
     max_batch: int = 1_000
-    """Maximum number of requests in a batch. The default is geth's, and the most that
-    viem sends.
+    """Maximum number of requests in a JSON-RPC batch. The default equals geth's limit
+    and the largest batch that the viem library sends.
     """
     max_log_blocks: int = 100_000
     """Maximum number of blocks that one log query may scan. Indexers typically ask for
@@ -124,16 +131,17 @@ class RpcConfig:
     call_gas_cap: int = 50_000_000
     """Maximum gas for `eth_call`, gas estimation and other simulated calls."""
     call_timeout_ms: int = 5_000
-    """Maximum execution time of such a simulated call."""
+    """Maximum execution time of `eth_call`, gas estimation and other simulated calls.
+    """
     max_websockets: int = 100
     """Maximum number of open WebSocket connections."""
     max_subscriptions: int = 1_000
-    """Maximum number of subscriptions per connection. ethers creates one for each event
-    that a page listens to.
+    """Maximum number of subscriptions per WebSocket connection. The ethers library
+    creates one subscription for each event that a web page listens to.
     """
     rate_per_s: int = 200_000
-    """Maximum calls per second from one client address, which is also the burst size.
-    Each call in a batch counts.
+    """Maximum number of JSON-RPC calls per second from one client address. A client may
+    make that many calls in one burst. Each call in a batch counts separately.
     """
     trusted_proxies: tuple[str, ...] = ()
     """The IP addresses or CIDR ranges of reverse proxies whose X-Forwarded-For header
@@ -160,11 +168,13 @@ class PublicConfig:
     rate_per_s: int = 200
     """Maximum calls per second from one client address."""
     url: str = ""
-    """The URL at which clients reach this port. It is announced to other nodes and to
-    the shop's page.
+    """The URL at which clients reach the public JSON-RPC port. The node announces this
+    URL to other nodes and to the storefront.
     """
     trusted_proxies: tuple[str, ...] = ()
-    """The same as `[rpc] trusted_proxies`, for this port."""
+    """The IP addresses or CIDR ranges of reverse proxies whose X-Forwarded-For header
+    identifies the client on the public port.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,8 +201,8 @@ class ExecutorConfig:
     native executor if it is installed.
     """
     verify_with: str = ""
-    """A second executor that also executes every block. The node stops if the two
-    disagree.
+    """A second EVM implementation that re-executes every block as a cross-check. The
+    node stops if the results of the two implementations differ.
     """
     threads: int = 0
     """Number of threads of the native executor; 0 means one per core."""
@@ -203,9 +213,10 @@ class ExecutorConfig:
     crash.
     """
     crypto: str = "avx2"
-    """The native executor's code for signatures and keccak. `library` selects
-    libsecp256k1 and alloy. `avx2` and `avx512` allow chandlery's vector code up to that
-    instruction set, if the CPU has it.
+    """The implementation of signatures and Keccak hashing in the native executor.
+    `library` selects libsecp256k1 and alloy. `avx2` and `avx512` select chandlery's own
+    SIMD code, which uses at most the named instruction set and only instructions that
+    the CPU supports.
     """
 
 
@@ -246,8 +257,8 @@ class LogConfig:
     otherwise.
     """
     events: bool = False
-    """Whether to record every consensus event and effect as well, for `chandlery
-    replay`.
+    """Whether to also log every input and output of the consensus engine, for
+    `chandlery replay`.
     """
 
 
@@ -275,8 +286,8 @@ CHOICES = {
 }
 SECRETS = ("rpc.token",)
 MIN_KEPT_BLOCKS = 512
-"""Minimum for `keep_blocks`. A snapshot needs the newest 257 blocks, and the node keeps
-pruning while the snapshot is taken.
+"""Minimum value of `keep_blocks`. A snapshot needs the newest 257 blocks. The rest is a
+margin, because the node keeps deleting old blocks while a snapshot is written.
 """
 MINIMUMS = {
     "storage.state_window": 1,
@@ -330,8 +341,8 @@ def _check_pruning(storage: StorageConfig) -> None:
 def check_variables(environment: Mapping[str, str]) -> None:
     """Raise ConfigError for an environment variable that looks like a misspelt setting.
 
-    Other unknown variables with our prefix may belong to another program, so they are
-    allowed. `foreign_variables` lists them.
+    Other unknown `CHANDLERY_*` variables are allowed, because they may belong to
+    another program. `foreign_variables` lists them.
     """
     for name in foreign_variables(environment):
         near = did_you_mean(name.removeprefix(PREFIX), _variables())
@@ -341,7 +352,9 @@ def check_variables(environment: Mapping[str, str]) -> None:
 
 
 def foreign_variables(environment: Mapping[str, str]) -> list[str]:
-    """Return the variables that have our prefix but that no command reads."""
+    """Return the names of the `CHANDLERY_*` environment variables that no command
+    reads.
+    """
     known = _variables()
     return [
         name
@@ -352,7 +365,9 @@ def foreign_variables(environment: Mapping[str, str]) -> list[str]:
 
 
 def _is_service_variable(name: str, value: str) -> bool:
-    """Return whether Kubernetes set this variable, for a service named chandlery."""
+    """Return whether this looks like one of the environment variables that Kubernetes
+    sets automatically for a service named chandlery.
+    """
     return value.startswith(("tcp://", "udp://")) or bool(
         _SERVICE_VARIABLE.fullmatch(name)
     )
@@ -402,7 +417,7 @@ def _key_of_variable(name: str) -> str | None:
         return None
     section, _, key = name.removeprefix(PREFIX).lower().partition("_")
     if section not in SECTIONS:
-        return None  # It may be one of VARIABLES, such as CHANDLERY_DEBUG.
+        return None  # Not a node setting; it may be a variable such as CHANDLERY_DEBUG.
     known = {f.name for f in fields(SECTIONS[section])}
     if key not in known:
         raise ConfigError(f"environment {name}: {_unknown(key, known, 'key')}")
@@ -452,7 +467,8 @@ def _checked(key: str, value: Any, source: str) -> Any:
     expected = type(_default(key))
     if isinstance(value, list):
         value = tuple(value)
-    # The value may be an unquoted numeric token, so the error does not repeat it.
+    # Keep secret values out of error messages. An RPC token of only digits, written
+    # without quotes, would otherwise be printed in the type error.
     got = "another type" if key in SECRETS else repr(value)
     if type(value) is not expected:
         wanted = "a list" if expected is tuple else expected.__name__

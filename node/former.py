@@ -1,4 +1,6 @@
-"""Names from earlier releases that have no successor, kept so that imports work."""
+"""Constants and functions from earlier releases that the node no longer uses. They
+remain so that third-party code that imports them keeps working.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence

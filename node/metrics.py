@@ -1,8 +1,8 @@
 """Prometheus metrics of a node, collected at scrape time.
 
-Components count in plain integers, so that no metrics library is used on the hot path;
-a scrape reads these counters and the status document. All names start with `chandlery_`
-and end with their unit.
+The node's components keep their counters as plain integers, so that no metrics library
+runs on the hot path. Each scrape reads these counters and the node's status. All metric
+names start with `chandlery_` and end with their unit.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -26,7 +26,7 @@ Counters = Mapping[str, Mapping[str, int]]
 
 
 class Durations(Protocol):
-    """A histogram of durations, which the measuring component maintains."""
+    """The interface of a histogram of durations, as read at scrape time."""
 
     @property
     def bounds_s(self) -> Sequence[float]:
@@ -43,7 +43,9 @@ class Durations(Protocol):
 
 
 Histograms = Mapping[str, Mapping[str, Durations]]
-"""Histograms by metric family and label value. A family without a label uses ""."""
+"""Histograms by metric family and label value. The label value is "" for a metric
+family that has no label.
+"""
 
 LABELS = {
     "rpc_requests": ("method", "JSON-RPC requests answered"),
@@ -88,7 +90,9 @@ def _signing(status: Status) -> int:
 
 
 def _head_age_s(status: Status) -> float:
-    """Return the head's age, by its timestamp if it is from before the restart."""
+    """Return the age of the newest block in seconds. For a block that was loaded from
+    disk at startup, the age is computed from the block's timestamp.
+    """
     head = status["head"]
     is_restored = head.get("restored") and head["height"]
     return float(max(head["age_s"], -head["ahead_s"] if is_restored else 0))
@@ -148,7 +152,8 @@ GAUGES: dict[str, tuple[str, Callable[[Status], float]]] = {
     ),
     "disk_bytes": ("size of the node's disk", lambda s: _disk(s, "total_bytes")),
 }
-"""Each gauge's help text, and the function that reads it from the status document."""
+"""Each gauge's help text, and a function that reads its value from the node's status.
+"""
 
 
 def _disk(status: Status, name: str) -> float:
@@ -156,7 +161,7 @@ def _disk(status: Status, name: str) -> float:
 
 
 class NodeCollector(Collector):
-    """Converts the status document and the counters into metrics."""
+    """Converts the node's status, counters and histograms into Prometheus metrics."""
 
     def __init__(
         self,
