@@ -1,8 +1,10 @@
-"""Compares both backends with one workload, one fault injector and one set of checks.
+"""The benchmark, which compares the shop on PostgreSQL with the shop on a blockchain.
 
-The benchmark is a client of its targets: it uses their endpoints and, for faults, their
-supervisor's control socket. It never imports the node or the centralized shop, and
-computes everything it reports from the raw samples in a run's folder.
+Both backends get the same workload, the same faults and the same checks. The benchmark
+is only a client of the systems under test, which it calls targets. It uses their public
+endpoints, and injects faults through the control socket of their process supervisor. It
+never imports the node or the centralized shop. Every reported result is computed from
+the raw samples in a run's folder.
 """
 
 if __name__ == "bench":  # imported from a checkout under its former top-level name

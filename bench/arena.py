@@ -1,9 +1,10 @@
-"""`chandlery arena` runs both backends side by side, to be watched and broken.
+"""`chandlery arena` runs the PostgreSQL shop and the blockchain shop side by side.
 
-All targets are started first, and then get the same light load from the same moment
-until Ctrl-C or the time limit. The live page shows them, injects faults and sets the
-arrival rate: sessions are planned for the maximum rate, and each is admitted or skipped
-when it is due. The arena is a demonstration, not a measurement.
+All shops are started first. They then get the same light load, from the same moment
+until Ctrl-C or the time limit. A live web page shows the shops, and lets the user
+inject faults and change the arrival rate. To make the rate adjustable, client sessions
+are planned at the maximum rate, and each session is run or skipped when it is due. The
+arena is a demonstration, not a measurement.
 """
 
 import argparse
@@ -50,8 +51,8 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 class Door:
-    """A filter that admits a random fraction of the planned sessions. All doors have
-    the same seed, so every target gets the same sessions.
+    """A filter that admits a random fraction of the planned client sessions. All
+    instances use the same random seed, so every target gets the same sessions.
     """
 
     def __init__(self, share: float) -> None:
@@ -69,7 +70,9 @@ async def run_arena(
     terminal: Terminal,
     sites: str = "",
 ) -> None:
-    """Start all targets, and apply the page's arrival rate until the time is up."""
+    """Start all targets, and keep them under load for `minutes` minutes. The load
+    follows the arrival rate that the user sets on the live web page.
+    """
     doors = [Door(Rate.read(folder.path).share) for _ in targets]
     are_open = asyncio.Event()
     async with AsyncExitStack() as stack:

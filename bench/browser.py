@@ -3,10 +3,11 @@
     async with open_page_visits(session, folder) as visits:
         await visits.succeed(since_s, within_s)
 
-There are two browsers, so that one user can test browsing while the other waits for an
-order. Each user knows one URL and trusts the page: they wait while it is busy, press
-the button that it shows, repeat an order if it says that this is safe, and reload it
-when it is gone. The actions are the same for both backends.
+There are two simulated users, each with a browser, so that one can browse while the
+other waits for an order. Each user knows one URL and follows the page's instructions.
+The user waits while the page is busy, presses its retry button, repeats an order if the
+page says that this is safe, and reloads the page if it failed to load. The users behave
+the same on the PostgreSQL shop and on the blockchain shop.
 """
 
 import asyncio
@@ -41,11 +42,12 @@ BROWSERS = (
 DRIVER = "chromedriver"
 ADDRESS_BAR = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup"
 CLOSES_S = 5.0
-FAILS = (WebDriverException, HTTPError)  # errors of the page and of the driver
+# Exceptions raised when the page or the connection to chromedriver fails.
+FAILS = (WebDriverException, HTTPError)
 LOOK_S = 0.05
 PAUSE_S = 0.5  # the delay before a retry
-# The wait before a hung page is reloaded. It exceeds the page's own timeout, and
-# doubles after each reload.
+# Seconds before a hung page is reloaded. This is longer than the page's own request
+# timeout. The wait doubles after each reload.
 HANGS_S = 20.0
 ADDRESS = "12 Tallow Lane"
 READ = """
@@ -107,9 +109,10 @@ def open_chromium(prepare: Callable[[ChromeOptions], None] | None = None) -> Chr
     options.binary_location = browser
     for flag in ("--headless=new", "--disable-dev-shm-usage", "--lang=en"):
         options.add_argument(flag)
-    # Otherwise each window loads two hidden pages for its address bar.
+    # Stop each window from loading two hidden pages for its address bar.
     options.add_argument(f"--disable-features={ADDRESS_BAR}")
-    # Otherwise the candle's flame is rendered at 60 frames per second, in software.
+    # Turn off the animated candle flame, which would be rendered in software at 60
+    # frames per second.
     options.add_argument("--force-prefers-reduced-motion")
     if hasattr(os, "geteuid") and os.geteuid() == 0:
         options.add_argument("--no-sandbox")  # the sandbox refuses to run as root
@@ -124,8 +127,10 @@ def open_chromium(prepare: Callable[[ChromeOptions], None] | None = None) -> Chr
 
 
 def close_chromium(opened: Chrome) -> None:
-    """Close the browser, kill its remaining processes and delete its profile. The
-    driver ends only the process that it started, which on Debian is a wrapper script.
+    """Close the browser, kill its remaining processes and delete its profile.
+
+    chromedriver ends only the process that it started. On Debian that process is a
+    wrapper script, so the browser's own processes could survive.
     """
     driver = psutil.Process(opened.service.process.pid)
     family = driver.children(recursive=True)
@@ -153,7 +158,9 @@ class Page:
     unknown: str = ""
     """The page's text about purchases whose outcome is unknown."""
     found: int = 0
-    """The number of an order that the page recovered after losing track of it."""
+    """The number of an order whose confirmation was lost and which the page found
+    later, or 0.
+    """
     listed: Sequence[int] = ()
     shows_price: bool = False
     has_button: bool = False
@@ -166,7 +173,7 @@ class Page:
 
     @property
     def is_open(self) -> bool:
-        """Whether the page shows a view of the open shop."""
+        """Whether the page shows the shop, rather than nothing or a "closed" notice."""
         return self.view not in ("", "closed")
 
 
@@ -183,7 +190,9 @@ class Shopper:
         clock: Callable[[], float] = time.monotonic,
         driver: Chrome | None = None,
     ) -> None:
-        """Start a new browser, or use `driver`, which `close` then leaves open."""
+        """Start a new browser, unless the caller passes one as `driver`. `close` does
+        not close a browser that the caller passed.
+        """
         self.url = url
         self._enter = enter
         self._clock = clock
@@ -198,12 +207,14 @@ class Shopper:
         self._steps = {"look": self._look, "buy": self._buy}
 
     def close(self) -> None:
-        """Close the browser and delete its profile, unless the caller provided it."""
+        """Close the browser and delete its profile, unless the caller owns it."""
         if not self._is_guest:
             close_chromium(self.driver)
 
     def act(self, kind: str) -> Act:
-        """Perform one "look" or "buy" action, retrying until `gives_up` is set."""
+        """View the catalogue (`kind` "look") or place an order (`kind` "buy"). Retry
+        until the action succeeds or the `gives_up` event is set.
+        """
         self._lost_page, self._tries, self._busy_since_s = False, 0, None
         self._patience_s = HANGS_S
         began_s, ended_s = self._clock(), None
@@ -218,33 +229,36 @@ class Shopper:
         return Act(kind, began_s, ended_s, self._lost_page, order)
 
     def read(self) -> Page:
-        """Return the page's current state. During navigation it reads as busy."""
+        """Return the page's current state. A page that cannot be read, for example
+        during navigation, is reported as busy.
+        """
         try:
             return Page(**self.driver.execute_script(READ))
         except FAILS:
             return Page(is_there=True, is_busy=True)
 
     def load(self, fragment: str = "") -> None:
-        """Reload the page. Errors are ignored here and show in the next `read`."""
+        """Reload the page, ignoring errors. The next `read` reveals a failed load."""
         self._busy_since_s = None
         with suppress(*FAILS):
             self.driver.get("about:blank")
             self.driver.get(self.url + fragment)
 
     def fill(self, fields: dict[str, Any], button: str) -> None:
-        """Fill in fields and press a button, ignoring elements that have just
-        vanished."""
+        """Fill in form fields and press a button. Errors are ignored, because the
+        elements may have just been removed from the page.
+        """
         with suppress(*FAILS):
             self.driver.execute_script(FILL, fields, button)
 
     def visit(self, name: str) -> None:
-        """Navigate to one of the page's views, and let the page start rendering it."""
+        """Navigate to the URL fragment `name`, and let the page start rendering."""
         with suppress(*FAILS):
             self.driver.execute_script("location.hash = arguments[0]", name)
             self.driver.execute_async_script("setTimeout(arguments[0])")
 
     def _look(self, page: Page) -> bool:
-        """Take one step towards the catalogue, and return whether prices are shown."""
+        """Navigate to the catalogue if necessary. Return True once prices show."""
         if page.shows_price:
             return True
         if not self._is_delayed(page):
@@ -252,7 +266,9 @@ class Shopper:
         return False
 
     def _buy(self, page: Page) -> bool:
-        """Take one step towards an order, and return whether a new one is confirmed."""
+        """Perform the next step of ordering. Return True once the page confirms a new
+        order.
+        """
         if number := self.named_order(page):
             self.bought.append(number)
             return True
@@ -315,9 +331,12 @@ def with_key(key: str) -> Enter:
 
 
 def with_account(name: str = "") -> Enter:
-    """Return a sign-in function that alternates between registering and signing in."""
+    """Return a function that signs a user in to the centralized shop. Successive calls
+    alternate between registering the account and signing in to it.
+    """
     name, password = name or f"page-{secrets.token_hex(4)}", secrets.token_hex(12)
-    # A registration may have succeeded even though its response was lost.
+    # Try both buttons in turn: if the response to a registration was lost, the account
+    # may already exist.
     buttons = cycle(("#register", "#sign-in"))
 
     def enter(shopper: Shopper) -> None:
@@ -340,7 +359,7 @@ class PageVisits:
         self.acts: list[Act] = []
 
     async def act(self, kind: str) -> None:
-        """Repeat one kind of action until its user gives up."""
+        """Repeat the action `kind` ("look" or "buy") until `leave` is called."""
         person = self._people[kind]
         while not person.gives_up.is_set():
             async with self._turns[kind]:
@@ -364,8 +383,10 @@ class PageVisits:
         return True
 
     async def count_orders(self, source: OrderSource) -> tuple[int, int]:
-        """Return the numbers of browser orders newly duplicated and lost. Buying is
-        paused for the audit, unless the current purchase hangs.
+        """Count the browser's orders that were duplicated or lost since the last call.
+
+        Return (duplicated, lost). Buying is paused while the stored orders are read,
+        unless the current purchase hangs.
         """
         turn, is_open = self._turns["buy"], False
         try:
@@ -400,7 +421,9 @@ class PageVisits:
 async def open_page_visits(
     session: SteadySession, folder: Path
 ) -> AsyncIterator[PageVisits]:
-    """Start both users. Raises BenchError if the page fails even without a fault."""
+    """Start two simulated browser users, one who browses and one who buys. Raises
+    BenchError if they cannot use the storefront before any fault is injected.
+    """
     url, enter = await asyncio.to_thread(open_page, session)
 
     def clock() -> float:

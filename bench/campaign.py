@@ -1,13 +1,18 @@
-"""Runs all trials of a run, in order and within its time budget.
+"""Runs all trials of a benchmark run, in order and within the run's time budget.
 
-The trials run interleaved, each on a freshly started target, and then each target gets
-its load sweep. The sweeps come first if a load is a share of their result. An INVALID
-trial is repeated as often as the scenario and the time allow; rejected trials are kept.
-A target that cannot be started is recorded as missing, with its output, and the run
-continues. Targets run one at a time, so that they do not compete for the machine.
+Each trial uses a freshly started target, and the trials of different targets are
+interleaved. Afterwards each target gets a load sweep: a series of short measurements
+("probes") at different rates, which finds its maximum sustained throughput. The sweeps
+run first if a trial's load is defined as a fraction of that maximum.
+
+An INVALID trial is repeated as often as the scenario and the time budget allow, and its
+samples are kept. A target that cannot be started is recorded as missing, with its
+output, and the run continues. Targets run one at a time, so that they do not compete
+for the machine.
 
 An interrupted run (Ctrl-C, a reboot, a full disk) may leave one partial trial. When the
-run is resumed, that trial is repeated under the next number and its samples are kept.
+run is resumed, the partial samples are kept and the trial is repeated under the next
+trial number.
 """
 
 import asyncio
@@ -76,19 +81,23 @@ from chandlery.common.showing import shown_text
 if TYPE_CHECKING:
     from chandlery.bench.load.workers import WorkerPool
 
-FAILURES_MAX = 2  # failed starts or trials before a target is abandoned
+FAILURES_MAX = 2  # Number of failed starts or trials after which a target is abandoned.
 SEEDS_A_LOAD = 10_000
 KNEE_SEED = 1_000_000
-# The initial estimate of the time to start, provision, audit and stop a target.
+# Initial estimate of the seconds that a trial needs in addition to its load: starting
+# the target, creating customers, checking the orders and stopping the target.
 OVERHEAD_S = 16.0
-DRAIN_S = 2.0  # to provision a probe and to await its last responses
-PROBES_EXPECTED = 5  # the typical number of rates in a sweep
+# Estimated seconds to prepare one measurement of a load sweep and await its last
+# responses.
+DRAIN_S = 2.0
+# Typical number of rates that a load sweep tries; used for time estimates.
+PROBES_EXPECTED = 5
 INSTALL_POLL_S = 0.5
 INSTALL_WAIT_S = 150.0
-Key = tuple[str, int]  # load and repetition
+Key = tuple[str, int]  # A trial's load name and repetition number.
 
 
-# The order of trials
+# Planning the sequence of trials
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,9 +123,9 @@ class Cell:
 def cells_of(scenario: Scenario, targets: Sequence[str], seed: int) -> list[Cell]:
     """Return all planned trials in the order in which they run.
 
-    Trials of different targets are interleaved, so that slow changes of the machine
-    affect all of them alike, and the first target rotates. Each repetition of a load
-    has its own seed, which all targets share.
+    Trials of different targets are interleaved, so that drift in the machine's speed
+    affects all targets alike. Each repetition starts with a different target. Each
+    repetition of a load has its own random seed, which all targets share.
     """
     cells, loads, trials = [], loads_of(scenario), scenario.trials
     counts = [load.trials or trials.count for load in loads]
@@ -137,7 +146,9 @@ def cells_of(scenario: Scenario, targets: Sequence[str], seed: int) -> list[Cell
 def fault_cells(
     scenario: Scenario, specs: Sequence[TargetSpec], seed: int
 ) -> list[Cell]:
-    """Return the faults' separate trials, on each target to which they apply."""
+    """Plan the extra trials for faults that the scenario assigns to a trial of their
+    own. Such a trial is planned only on the targets to which its faults apply.
+    """
     cells = []
     for number, name in enumerate(scenario.fault_trials, len(loads_of(scenario))):
         load, cell_seed = Load(name, None, None, True), seed + number * SEEDS_A_LOAD
@@ -155,8 +166,8 @@ def _spec_for(spec: TargetSpec, faults: Sequence[Fault]) -> TargetSpec | None:
 
 
 def both_worlds_first(cells: list[Cell], is_chain: Mapping[str, bool]) -> list[Cell]:
-    """Move a trial of the other backend to second place, so that a comparison is
-    available early.
+    """Reorder the trials so that the first two cover both a chain and a centralized
+    shop. This makes a comparison available early in the run.
     """
     for cell in cells:
         if is_chain[cell.target] != is_chain[cells[0].target]:
@@ -166,14 +177,18 @@ def both_worlds_first(cells: list[Cell], is_chain: Mapping[str, bool]) -> list[C
 
 
 def probe_seed(seed: int, number: int) -> int:
-    """Return a probe's seed, which is unique so that order references do not repeat."""
+    """Return the random seed for measurement `number` of a load sweep. Each measurement
+    needs its own seed, or it would reuse the order references of earlier ones.
+    """
     return seed + KNEE_SEED + number
 
 
 def rate_after(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | None:
-    """Return the rate of the next probe, or None when the sweep is finished."""
+    """Return the next rate for the load sweep to try, or None if it is finished."""
     assert scenario.knee is not None, "the scenario was checked when it was read"
-    # One short stall near the end of a probe also grows the backlog, so confirm it.
+    # If the last rate failed only because the backlog of requests grew, try that rate
+    # once more. A single short stall near the end of a measurement can cause such
+    # growth.
     rates = [probe.sessions_per_s for probe in probes]
     if probes and probes[-1].missed_only_by_backlog and rates.count(rates[-1]) == 1:
         return rates[-1]
@@ -181,7 +196,9 @@ def rate_after(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | Non
 
 
 async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
-    """Run and judge one probe of the sweep. `whole` has the run's scenario and seed."""
+    """Run one measurement of the load sweep at `rate`, and judge whether the rate was
+    sustained. `whole` supplies the run's scenario and seed.
+    """
     probe = replace(
         whole,
         scenario=probe_scenario(whole.scenario, rate),
@@ -209,7 +226,7 @@ class TimeEstimate:
         return load_s + (mean(known) if known else OVERHEAD_S)
 
     def sweep_s(self, scenario: Scenario) -> float:
-        """Return the expected seconds of one target's load sweep, or 0 without one."""
+        """Estimate the seconds of one target's load sweep; 0 if there is no sweep."""
         if (knee := scenario.knee) is None:
             return 0.0
         rates = {
@@ -233,13 +250,14 @@ def expected_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
 
 
 class BackgroundInstall:
-    """A background installation, identified by its process group (0 for none).
+    """A package installation that runs in the background during a benchmark.
 
-    `make compare` begins with the centralized targets while the native executor is
-    still being built. On a few cores the build would distort the results, so it is
-    paused during trials and awaited before a chain starts. If it takes longer than
-    INSTALL_WAIT_S, the chain starts without the native executor, and the report names
-    the executor that was used.
+    The installation is identified by its process group; 0 means that there is none.
+    `make compare` starts measuring the centralized shops while the native EVM executor
+    is still being compiled. On a machine with few cores, compiling would distort the
+    results. The installation is therefore paused during trials, and the benchmark waits
+    for it before starting a chain. After INSTALL_WAIT_S the chain starts without the
+    native executor. The report names the executor that was used.
     """
 
     def __init__(self, group: int = 0) -> None:
@@ -260,7 +278,7 @@ class BackgroundInstall:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """Pause the installation with SIGSTOP for the duration of the block."""
+        """Pause the installation with SIGSTOP while the `with` block runs."""
         self._tell(signal.SIGSTOP)
         try:
             yield
@@ -287,8 +305,11 @@ class BackgroundInstall:
 
 @dataclass
 class TargetState:
-    """The recorded state of one target. `tries` counts complete trials, valid or not;
-    `done` are those that need no repetition."""
+    """The progress of the run on one target.
+
+    `tries` counts the completed attempts at each trial, valid or not. `done` holds the
+    trials that have a valid result.
+    """
 
     spec: TargetSpec
     facts: dict[str, Any]
@@ -299,7 +320,7 @@ class TargetState:
     last_probe: int = 0
 
     def note(self, trial: TrialResult) -> None:
-        """Count a complete trial."""
+        """Count a completed attempt at a trial, and mark the trial done if valid."""
         key = (trial.load_name, trial.repetition)
         self.tries[key] = self.tries.get(key, 0) + 1
         if trial.is_valid:
@@ -316,7 +337,7 @@ def read_target(folder: RunFolder, spec: TargetSpec, scenario: Scenario) -> Targ
     path = folder.target(spec.name) / "target.json"
     facts = read_json(path) if path.exists() else {}
     facts = {"name": spec.name, "text": spec.shown, "descriptor": None, **facts}
-    # A target that could not be started is tried again.
+    # Clear earlier failures, so that a resumed run retries a target that did not start.
     state = TargetState(spec, {**facts, "missing": None, "failures": []})
     _put_aside(folder, spec.name)
     found = analyse_target(folder, spec.name, scenario)
@@ -332,7 +353,9 @@ def read_target(folder: RunFolder, spec: TargetSpec, scenario: Scenario) -> Targ
 
 
 def _put_aside(folder: RunFolder, target: str) -> None:
-    """Rename the folders of interrupted trials and probes that have no usable data."""
+    """Add the prefix "interrupted-" to the folders of measurements that were
+    interrupted before they produced usable data.
+    """
     readable = {path for _, path in folder.torn(target)}
     for kind in (TRIAL, PROBE):
         readable.update(path for _, path in folder.finished(target, kind))
@@ -344,11 +367,11 @@ def _put_aside(folder: RunFolder, target: str) -> None:
 
 
 def save_target(folder: RunFolder, state: TargetState) -> None:
-    """Write the target's state."""
+    """Write the target's state to its target.json file."""
     write_json(folder.target(state.spec.name) / "target.json", state.facts)
 
 
-# The run
+# Running the trials
 
 
 def how_to_go_on(run: Path) -> str:
@@ -357,8 +380,11 @@ def how_to_go_on(run: Path) -> str:
 
 
 class Campaign:
-    """A run in progress. With a `pool`, its workers generate the load; `beside` is
-    paused while a target is measured."""
+    """A benchmark run in progress.
+
+    If `pool` is set, its worker processes generate the load. `beside` is a background
+    installation, which is paused while a target is measured.
+    """
 
     def __init__(
         self,
@@ -382,13 +408,15 @@ class Campaign:
         self._cells = cells_of(scenario, list(self._targets), int(manifest["seed"]))
         self._cells += fault_cells(scenario, specs, int(manifest["seed"]))
         if all(self._targets[cell.target].tries.get(cell.key) for cell in self._cells):
-            # Only invalid trials remain, so the resumed run gets a fresh time budget.
+            # Every trial has been tried, so this resumed run only repeats invalid
+            # trials. Give it a fresh time budget.
             self._spent_before_s = 0.0
 
     async def run(self) -> None:
-        """Run everything that is still missing."""
+        """Run all trials and load sweeps that have not been completed yet."""
         is_short = len(self._cells) == len(self._targets)
-        # during an installation, a chain would have to wait
+        # Do not move a chain's trial forward while the native executor is being
+        # installed, because that trial would have to wait for the installation.
         if is_short and not self.beside.runs:
             kinds = {n: s.spec.kind == "validators" for n, s in self._targets.items()}
             self._cells = both_worlds_first(self._cells, kinds)
@@ -406,11 +434,13 @@ class Campaign:
             raise
         finally:
             self._terminal.prefix = ""
-            with suppress(StorageError):  # the state saved after the last trial remains
+            # If the disk is full, the manifest saved after the last trial stays in
+            # place.
+            with suppress(StorageError):
                 self.save()
 
     def save(self) -> None:
-        """Write the manifest's current state."""
+        """Update the elapsed time in the run's manifest, and write the manifest."""
         self._manifest["ended_at"] = time.time()
         self._manifest["spent_s"] = self._spent_s()
         write_json(self._folder.path / MANIFEST, self._manifest)
@@ -427,14 +457,18 @@ class Campaign:
                 self._swept.add(state.spec.name)
 
     async def _search_knee(self, state: TargetState) -> None:
-        """Start a target and run its load sweep, without restarts between probes."""
+        """Start a target once, and search for its maximum sustained rate."""
         shares = {load.name for load in self._scenario.loads if load.of_knee}
         if any(name in shares for name, _ in state.tries):
-            return  # a resumed run keeps the maximum from which its loads were derived
+            # Trials have already run at fractions of the maximum rate, so keep that
+            # maximum.
+            return
         if rate_after(self._scenario, state.probes) is None:
             state.facts["knee_sessions_per_s"] = knee_of(settled_rates(state.probes))
             return
-        await self._let_install()  # a sweep does not pause the installation
+        # Wait for any background installation, because it is not paused during this
+        # sweep.
+        await self._let_install()
         self._say_pace(f"{state.spec.name}, load sweep", self._left_s())
         try:
             async with self._up(state) as running:
@@ -452,8 +486,9 @@ class Campaign:
             await self._probe(state, running, rate)
 
     def _sweeps_after(self, cell: Cell, result: TrialResult) -> bool:
-        """Return whether the target's sweep reuses this trial's processes, which
-        requires an audit showing that every component has recovered and caught up.
+        """Return whether to run the load sweep right after this trial, without
+        restarting the target. The trial must be valid and pass its checks, which shows
+        that every component has recovered and caught up.
         """
         knee = self._scenario.knee
         if knee is None or not knee.after_trial or cell.target in self._swept:
@@ -477,7 +512,7 @@ class Campaign:
     # The trials
 
     async def _do(self, cell: Cell, number: int) -> None:
-        """Run one trial; repeat it if it was invalid and time allows."""
+        """Run one trial, and repeat it while it is invalid and time allows."""
         state, key = self._targets[cell.target], cell.key
         tries_max = 1 + self._scenario.validity.reruns_max
         while key not in state.done and state.tries.get(key, 0) < tries_max:
@@ -558,10 +593,11 @@ class Campaign:
     async def _up(
         self, state: TargetState, faults: Sequence[Fault] = ()
     ) -> AsyncIterator[Running]:
-        """Start a target that is prepared for these faults, and stop it afterwards."""
+        """Start a target with support for injecting `faults`; stop it on exit."""
         log_folder: Path = self._folder.target(state.spec.name)
         kinds = {fault.kind for fault in faults}
-        # Use the same cgroup setup in all trials, even those without a fault.
+        # Check all faults of the scenario, not only this trial's, so that every trial
+        # runs with the same cgroup setup.
         cuts_links = any(f.kind in LINK_FAULTS for f in self._scenario.faults)
         sites = self._scenario.sites
         spec = _spec_for(state.spec, faults) or state.spec
@@ -573,7 +609,8 @@ class Campaign:
             start_s = time.monotonic() - began_s
             described = running.descriptor.as_json()
             if spec is not state.spec and state.facts["descriptor"]:
-                # The changed timeouts are stored with the trial, not with the target.
+                # This trial overrides the target's failure-detection timeouts. Keep the
+                # default timeouts in the target's saved description.
                 described["software"] = state.facts["descriptor"]["software"]
             state.facts["descriptor"] = described
             state.facts.setdefault("start_s", start_s)
@@ -588,8 +625,10 @@ class Campaign:
             await launcher.stop()
 
     def _note_failure(self, state: TargetState, error: str) -> None:
-        """Record a failure. A target that never worked is abandoned immediately, and
-        any other after its second failure. Its completed trials are kept.
+        """Record that a target failed to start or to finish a trial.
+
+        A target that has never worked is abandoned immediately. Any other target is
+        abandoned after its second failure. Completed trials are kept.
         """
         error = shown_text(error)
         state.facts["failures"].append(error)
@@ -602,9 +641,11 @@ class Campaign:
     # The time budget
 
     def _has_time_for(self, cell: Cell, tries: int) -> bool:
-        """Return whether a trial may run. The first trial of every load ignores the
-        time budget, so that no target is skipped for coming last. A load relative to
-        the maximum throughput cannot run if the sweep found none.
+        """Return whether a trial may run.
+
+        The first trial of every load ignores the time budget, so that the last target
+        is not skipped. A trial whose load is a fraction of the maximum sustained rate
+        cannot run if the load sweep found no such rate.
         """
         state = self._targets[cell.target]
         if cell.load.of_knee and not state.facts.get("knee_sessions_per_s"):
@@ -614,7 +655,8 @@ class Campaign:
             return True
         needed_s = self._cell_s(cell)
         if tries:
-            # A repetition must leave enough time for all first trials still to come.
+            # Retry a trial only if that leaves time for all trials that have not run
+            # yet.
             needed_s += self._left_s()
         if self._spent_s() + needed_s <= self._scenario.time_budget_s:
             return True

@@ -1,11 +1,12 @@
 """Defines the arguments of `chandlery compare`, `arena`, `lab` and `bench`, and prints
 their progress.
 
-Each command's implementation is imported only when it runs, because some need optional
-packages.
+Each command's implementation is imported only when the command runs, because some
+commands need optional packages.
 
 The exit code is 0 if every check passed, 1 if a check failed or a target missed the
-SLO, 2 for a usage error, and 5 if a measurement is invalid or a target is missing.
+SLO, 2 for a usage error, and 5 if a measurement is invalid or a target could not be
+measured.
 """
 
 import argparse
@@ -17,7 +18,8 @@ from pathlib import Path
 from typing import Any, TextIO
 
 DEFAULT_SCENARIO = "quick"
-EXTRAS = "bench,central"  # the targets that the benchmark starts need `central`
+# Required pip extras. `central` is needed to start the centralized shops.
+EXTRAS = "bench,central"
 ARENA_TARGETS = ("replicated", "validators-4")
 HOLD_S_MAX = 30.0
 
@@ -423,12 +425,14 @@ WIDTH = 78
 
 
 class Terminal:
-    """Progress on standard error, as standard output is for results: one updating line
-    on a terminal, occasional lines elsewhere.
+    """Prints progress to standard error, which leaves standard output for results.
+
+    On a terminal, one status line is updated in place. If the output is redirected, a
+    new line is printed occasionally.
 
         terminal = Terminal()
-        terminal("trial 3 of 18")  # replaces the line
-        terminal.say("done")  # stays
+        terminal("trial 3 of 18")  # replaces the status line
+        terminal.say("done")  # prints a permanent line
     """
 
     def __init__(self, stream: TextIO | None = None) -> None:
@@ -441,8 +445,9 @@ class Terminal:
         """The expected finishing time, on the `time.monotonic` clock."""
 
     def __call__(self, text: str) -> None:
-        """Replace the updating line; other streams get one line every
-        PLAIN_PERIOD_S."""
+        """Replace the status line with `text`. If the output is not a terminal, print
+        at most one line every PLAIN_PERIOD_S seconds instead.
+        """
         line = f"{self._head()}{text}"
         if self._is_terminal:
             self._stream.write("\r" + line[:WIDTH].ljust(WIDTH))

@@ -87,7 +87,7 @@ from chandlery.common.showing import HIDDEN
 
 SCENARIO = "scenario.toml"
 SECRETS = "secrets.json"
-STOPPED = 128  # higher exit codes mean termination by a signal
+STOPPED = 128  # Exit codes from 128 up mean that a signal stopped the run.
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -133,7 +133,9 @@ def run(arguments: argparse.Namespace) -> int:
         str(arguments.accounts),
         crew,
         getattr(arguments, "beside", 0),
-        is_live=hasattr(arguments, "resume"),  # only `chandlery compare` has --resume
+        # Serve the live page only for `chandlery compare`, the one command with
+        # --resume.
+        is_live=hasattr(arguments, "resume"),
     )
     folder = new_folder(request)
     work = run_all(request, terminal, folder)
@@ -141,8 +143,9 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _check_generators(crew: WorkerSettings | None, places: int) -> None:
-    """Check that the generators are local and divide evenly among the sites, because
-    each serves one site through relays on this machine.
+    """Raise BenchError unless the load generators are local and their number is a
+    multiple of the number of sites. Each generator simulates the clients of one site,
+    and connects through TCP relays on this machine.
     """
     if crew is None:
         return
@@ -156,8 +159,8 @@ def _check_generators(crew: WorkerSettings | None, places: int) -> None:
 
 
 def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool) -> int:
-    """Execute a run and report its results. If it is interrupted or the disk is full,
-    report the partial results and print how to resume.
+    """Execute a benchmark run and report its results. If the run is interrupted or the
+    disk is full, report the partial results and print the command that resumes it.
     """
     why, stopped = "", 0
     try:
@@ -178,7 +181,9 @@ def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool)
 
 
 def _check_is_same(arguments: argparse.Namespace) -> None:
-    """Refuse options that differ from the resumed run's, as they would be ignored."""
+    """Raise BenchError if an option given with --resume differs from the value that the
+    run was started with. The new value would otherwise be silently ignored.
+    """
     run: Path = RunFolder.open(arguments.resume).path
     manifest = read_json(run / MANIFEST)
     kept_targets = None
@@ -206,7 +211,7 @@ def _check_is_same(arguments: argparse.Namespace) -> None:
 
 
 def reproduce(arguments: argparse.Namespace) -> int:
-    """Repeat a run from its manifest and print a comparison of the two."""
+    """Repeat a run from its manifest, and compare the new results with the old."""
     path: Path = arguments.manifest
     if path.is_dir():
         path = path / MANIFEST
@@ -248,9 +253,12 @@ def reproduce(arguments: argparse.Namespace) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """The parameters of a run. `accounts` names a file of funded accounts for chains
-    that run elsewhere; `crew` holds the settings of a pool of load generators; `beside`
-    is the process group of an installation in the background."""
+    """The parameters of a benchmark run.
+
+    `accounts` names a file of funded accounts, for chains that the benchmark does not
+    start. `crew` holds the settings of the load generator processes. `beside` is the
+    process group of a background installation, which is paused during measurements.
+    """
 
     scenario: Scenario
     targets: Sequence[str]
@@ -260,7 +268,7 @@ class Request:
     crew: WorkerSettings | None = None
     beside: int = 0
     is_live: bool = False
-    """Whether to serve a live page during the run."""
+    """Whether to serve a web page that shows the run's progress."""
 
 
 def new_folder(request: Request) -> RunFolder:
@@ -277,8 +285,10 @@ def new_folder(request: Request) -> RunFolder:
 async def run_all(
     request: Request, terminal: Terminal, folder: RunFolder | None = None
 ) -> RunFolder:
-    """Measure every target and return the run's folder, without writing a report. A
-    caller that needs the folder after an interruption creates it with `new_folder`.
+    """Measure every target and return the run's folder, without writing a report.
+
+    A caller that needs the folder even after an interruption should create it with
+    `new_folder` and pass it in.
     """
     folder = folder or new_folder(request)
     specs = with_accounts(parse_targets(tuple(request.targets)), request.accounts)
@@ -297,7 +307,9 @@ async def run_all(
 async def resume(
     path: Path, terminal: Terminal, crew: WorkerSettings | None = None
 ) -> RunFolder:
-    """Resume a stopped run. `crew` gives the current address of remote generators."""
+    """Resume an interrupted run. If the run uses remote load generators, `crew` gives
+    their current address.
+    """
     folder, scenario, manifest = open_again(path)
     specs = specs_of(path, Fields(manifest, MANIFEST))
     specs = with_accounts(specs, manifest.get("accounts", ""))
@@ -362,15 +374,18 @@ def without_secrets(scenario: Scenario, specs: list[TargetSpec]) -> Scenario:
 
 
 def keep_targets(folder: RunFolder, specs: list[TargetSpec]) -> None:
-    """Store the secrets in targets' URLs for `--resume`, in a separate file that only
-    its owner can read; no file if there are none."""
+    """Save the full target URLs for `--resume`, if any of them contains a secret. They
+    go into a separate file that only its owner can read.
+    """
     if any(spec.shown != spec.text for spec in specs):
         texts = {"target_texts": [spec.text for spec in specs]}
         write_json(folder.path / SECRETS, texts, private=True)
 
 
 def targets_of(path: Path, manifest: Fields) -> tuple[str, ...]:
-    """Return the targets of the run in `path` as the user typed them, with secrets."""
+    """Return the targets of the run in `path` exactly as the user typed them, including
+    any secrets in their URLs.
+    """
     kept = path / SECRETS
     if kept.is_file():
         manifest = Fields(read_json(kept), str(kept))
@@ -385,16 +400,20 @@ def targets_of(path: Path, manifest: Fields) -> tuple[str, ...]:
 
 
 def specs_of(path: Path, manifest: Fields) -> list[TargetSpec]:
-    """Return a resumed run's targets under their stored names, because this release
-    might derive a different name from a URL.
+    """Return the targets of a resumed run, with the names stored in its manifest. The
+    stored names are used because a newer release might derive different names from
+    URLs.
     """
     named = zip(targets_of(path, manifest), manifest.texts("targets"), strict=True)
     return [dataclasses.replace(parse_target(text), name=name) for text, name in named]
 
 
 def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
-    """Open a stopped run, or raise BenchError if library versions have changed. A
-    different release of chandlery may resume it, and the report then says so.
+    """Open an interrupted run in order to resume it.
+
+    Raises BenchError if library versions have changed since the run began. The
+    exception is a change of chandlery's own version: the run is then resumed, and the
+    report mentions the change.
     """
     folder = RunFolder.open(path)
     manifest = read_json(path / MANIFEST)
@@ -418,17 +437,18 @@ def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
     with reading(Exit.STORAGE):
         text = read_text(path / SCENARIO)
     manifest["resumed"].append(time.time())
-    if manifest["left_out"]:  # the budget ran out, so resuming grants a new one
+    # Trials were skipped for lack of time, so give the resumed run a new time budget.
+    if manifest["left_out"]:
         manifest["spent_s"] = 0.0
         manifest["left_out"] = []
     return folder, parse_scenario(text, SCENARIO), manifest
 
 
-# Checks for unknown targets and for faults that would hit nothing
+# Checks for unknown targets and for faults that match no component
 
 
 def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[str]:
-    """Return all errors in a run's targets, and in the faults for them."""
+    """Return error messages for invalid target names and for invalid faults."""
     problems, specs = Problems(), []
     for text in texts:
         with problems.collected("targets"):
@@ -446,8 +466,10 @@ def check_faults(scenario: Scenario, specs: Sequence[TargetSpec], where: str) ->
 def _fault_problems(
     scenario: Scenario, specs: Sequence[TargetSpec], where: str, is_whole: bool
 ) -> Problems:
-    """Collect the errors in a scenario's faults. Unless `specs` lists all targets
-    (`is_whole`), only names are checked.
+    """Collect the errors in a scenario's faults.
+
+    `is_whole` says whether `specs` contains all targets of the run. If it does not, the
+    check that each fault matches some component is skipped.
     """
     problems = Problems()
     if not scenario.faults:
@@ -460,8 +482,9 @@ def _fault_problems(
                 is_hit = fault.site or {*fault.roles} & {*roles_of([parts[spec.name]])}
                 if is_hit and fault in faults_for(scenario, spec.name, fault.trial):
                     with_detection(spec, fault.detection_s)
-            # Every site has components or clients. A separate trial is skipped where
-            # it does not apply, so that --target works with any shipped scenario.
+            # A fault that hits a whole site always affects something, so it needs no
+            # check. A fault with its own trial may match no component: that trial is
+            # then skipped, so that --target works with any shipped scenario.
             if not fault.site:
                 _check_names(fault, parts, place)
             if is_whole and not fault.site and not fault.trial:
@@ -499,7 +522,7 @@ def _check_names(fault: Fault, parts: Mapping[str, ComponentRoles], place: str) 
 def _check_reach(
     scenario: Scenario, fault: Fault, parts: Mapping[str, ComponentRoles], place: str
 ) -> None:
-    """Raise BenchError unless one of a fault's targets has a component to hit."""
+    """Raise BenchError if a fault matches no component of the targets it is for."""
     meant = {name: parts[name] for name in parts if fault in faults_for(scenario, name)}
     there = roles_of(meant.values())
     if meant and fault.kind in FAULTS_OF_VALIDATORS and "validator" not in there:

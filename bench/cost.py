@@ -1,8 +1,8 @@
 """`chandlery bench cost` measures a target's resource use per order and when idle.
 
-All counters are read at the same moments: CPU and disk from the supervisor, and bytes
-sent and fsyncs from the kernel, which needs root and cgroup2. An unavailable counter is
-reported as None with the reason, never as zero.
+All counters are read at the same moments. The target's process supervisor reports CPU
+time and disk writes. The kernel counts bytes sent and fsyncs, which needs root and
+cgroup2. An unavailable counter is reported as None with the reason, never as zero.
 """
 
 import argparse
@@ -43,7 +43,8 @@ from chandlery.bench.targets.spec import parse_local_targets
 SECONDS_MAX, RATE_MAX = 3600.0, 100_000.0
 WARM_S = 3.0
 SETTLE_S = 2.0
-REST_SHARE = 0.5  # the idle measurement's length relative to the loaded one
+# Duration of the idle measurement, as a fraction of the measurement under load.
+REST_SHARE = 0.5
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -4,10 +4,10 @@
     as_html(section.blocks)
     as_markdown([section])
     as_lines(section.blocks)
-    milliseconds(1234.0)  # figures keep three digits: 1.23 s
+    milliseconds(1234.0)  # "1.23 s": three significant digits
 
-Each part of a report builds its blocks once for all three formats. The renderers escape
-the values that come from a run.
+A report consists of blocks, such as paragraphs, tables and charts. The same blocks are
+used for all three formats. The renderers escape the values that come from a run.
 """
 
 import re
@@ -21,8 +21,9 @@ from chandlery.common.commands import table_lines
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One table cell: its text, the number to sort by if it is one, and its tone: good,
-    note or bad."""
+    """One table cell. `sort` is the number to sort by, if the cell is numeric. `tone`
+    selects a highlight style: "good", "note" or "bad".
+    """
 
     text: str
     sort: float | None = None
@@ -33,7 +34,7 @@ Row: TypeAlias = Sequence[Cell | str]
 
 
 class Group(tuple[str]):
-    """A row that is the heading of the rows below it."""
+    """A table row that serves as a heading for the rows below it."""
 
     __slots__ = ()
 
@@ -43,14 +44,14 @@ class Group(tuple[str]):
 
 @dataclass(frozen=True, slots=True)
 class Heading:
-    """A heading for the blocks that follow."""
+    """A subheading within a section of a report."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """One paragraph. The tone `soft` marks explanatory text."""
+    """One paragraph. Explanatory text has `tone` set to "soft"."""
 
     text: str
     tone: str = ""
@@ -65,8 +66,8 @@ class Bullets:
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """A table, which is omitted if it has no rows. In a numeric one, every column but
-    the first is right-aligned. `labelled` is accepted for compatibility and ignored.
+    """A table, which is omitted if it has no rows. If `is_numeric` is set, every column
+    but the first is right-aligned. `labelled` is ignored and exists for compatibility.
     """
 
     header: Sequence[str]
@@ -78,8 +79,11 @@ class Table:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """A drawing in HTML, with its figures as a table. Markdown shows it only if it
-    has a `file` name, under which `svg` is published."""
+    """A chart. `drawing` is its HTML, and `figures` is its data as a table.
+
+    The Markdown output includes the chart only if `file` is set. The image in `svg` is
+    then published under that file name.
+    """
 
     title: str
     caption: str
@@ -174,7 +178,8 @@ def _html_cell(cell: Cell | str, is_number: bool) -> str:
     cell = Cell(cell) if isinstance(cell, str) else cell
     names = " ".join(name for name in ("number" * is_number, cell.tone) if name)
     sort = "" if cell.sort is None else f' data-sort="{cell.sort!r}"'
-    # A confidence interval moves to the next line as a whole.
+    # Wrap a trailing confidence interval in <small>, so that a line break cannot split
+    # it.
     text = re.sub(r" (\[[\d., ]+\])$", r" <small>\1</small>", escape(cell.text))
     return f"<td{_class(names)}{sort}>{text}</td>"
 

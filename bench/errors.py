@@ -17,22 +17,21 @@ class BenchError(CommandError):
 
 
 class StorageError(BenchError):
-    """A failure to write results, after which further measurements would be lost."""
+    """A failure to write results to disk. It ends the benchmark run."""
 
     def __init__(self, path: Path, error: OSError) -> None:
         super().__init__(f"{path}: {error.strerror or error}", Exit.STORAGE)
 
 
 class Fields(settings.Fields):
-    """A reader for one table of settings that raises BenchError."""
+    """A reader for one TOML or JSON table. Invalid fields raise BenchError."""
 
     error = BenchError
 
 
 @contextmanager
 def reading(exit_code: Exit = Exit.USAGE) -> Iterator[None]:
-    """Turn errors of reading a file inside the block into BenchErrors with the same
-    text."""
+    """Convert file-reading errors in the `with` block to BenchError."""
     try:
         yield
     except Unreadable as error:

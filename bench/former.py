@@ -1,4 +1,4 @@
-"""Names that have no successor, kept for programs written against earlier releases."""
+"""Obsolete public names, kept for programs written against earlier releases."""
 
 import random
 from collections.abc import Callable, Iterator, Sequence
@@ -30,8 +30,8 @@ def entering(component: str) -> Callable[[], None] | None:
 
 
 class ThinnedPlan(Sequence[Any]):
-    """A plan that yields a random fraction `share` of its sessions. The fraction may be
-    changed at any time.
+    """A sequence of planned client sessions that yields only a random fraction of them
+    when iterated. That fraction, `share`, may be changed at any time.
     """
 
     def __init__(self, plan: Sequence[Any], share: float) -> None:

@@ -1,18 +1,20 @@
 """Commands for existing runs: `chandlery bench report|diff|gate|publish`.
 
-Two runs are compared like two targets of one run: by the ratio of their medians, which
-is significant only if its confidence interval excludes 1. Differences in scenario,
-seed, versions or machine may be the cause, so they are listed too.
+Two runs are compared by the ratio of their medians. A difference is significant only if
+the ratio's confidence interval excludes 1. Differences in scenario, seed, versions or
+machine are listed too, because they may explain a different result.
 
-The gate is for CI. It prints named conditions and returns one exit code:
+`chandlery bench gate` is a pass/fail check for CI. It prints these conditions and
+returns one exit code:
 
 - Every target has a valid trial at every load, and every check passed.
-- The SLO was met before any fault. Loads relative to the maximum throughput are exempt,
-  because they saturate the target on purpose.
-- Compared with an earlier run, no metric is significantly worse, and the primary
-  metrics are shown to be no worse.
+- The SLO was met before any fault. Loads defined as a fraction of the maximum
+  throughput are exempt, because they saturate the target on purpose.
+- Compared with an earlier run, no metric is significantly worse, and the scenario's
+  primary metrics are shown to be no worse.
 
-An undecided condition gives exit code 5 and states how many trials would decide it.
+If the data cannot decide a condition, the exit code is 5, and the output states how
+many trials are needed.
 """
 
 import argparse
@@ -123,7 +125,9 @@ def diff(arguments: argparse.Namespace) -> int:
 
 
 def gate(arguments: argparse.Namespace) -> int:
-    """Print every condition; the exit code says whether all hold."""
+    """Run `chandlery bench gate`: print each pass/fail condition of a run, and return
+    exit code 0 only if all conditions hold.
+    """
     result = read_result(arguments.folder)
     earlier = None if arguments.against is None else read_result(arguments.against)
     found = conditions_of(result, earlier)
@@ -154,7 +158,9 @@ def read_result(path: Path) -> RunResult:
 
 
 def headed(head: str, lines: list[str], none: str) -> str:
-    """Format a heading and a bulleted list, which shows `none` if it is empty."""
+    """Format a heading and a bulleted list. If `lines` is empty, the text in `none` is
+    the only bullet.
+    """
     return f"{head}:\n" + "".join(f"- {line}\n" for line in lines or [none])
 
 
@@ -165,7 +171,9 @@ VOLATILE_FACTS = ("disk_free_bytes", "load_average_1min", "fsync_ms")
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """The comparison of one metric, target and load between two runs, as b over a."""
+    """The comparison of two runs, a and b, for one metric, target and load. The ratio
+    in `verdict` is b divided by a.
+    """
 
     target: str
     load: str
@@ -175,7 +183,7 @@ class Difference:
 
     @property
     def is_worse(self) -> bool:
-        """Whether run b is significantly worse than run a."""
+        """Whether the second run (b) is significantly worse than the first (a)."""
         worse = Finding.LOWER if self.metric.more_is_better else Finding.HIGHER
         return self.verdict.finding is worse
 
@@ -194,7 +202,7 @@ class Difference:
 
 
 def differences(a: RunResult, b: RunResult) -> list[Difference]:
-    """Compare every metric that both runs have at the same load, as b over a."""
+    """Compute the ratio b/a of each metric that both runs have at the same load."""
     found = []
     margin = a.scenario.trials.equivalence_ratio
     ours = {target.name: target for target in b.targets}
@@ -203,7 +211,8 @@ def differences(a: RunResult, b: RunResult) -> list[Difference]:
         if other is None:
             continue
         for load in a.load_names:
-            # Skip loads relative to the maximum throughput if the two maxima differ.
+            # A load defined as a fraction of the maximum throughput is comparable only
+            # if both runs found the same maximum.
             knees = target.knee_sessions_per_s, other.knee_sessions_per_s
             if load not in a.shared_loads and knees[0] != knees[1]:
                 continue
@@ -251,8 +260,9 @@ PRIMARY = {
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """One condition of the gate. `holds` is None if it is undecided, and `failure` is
-    the exit code if it fails.
+    """One pass/fail condition of `chandlery bench gate`. `holds` is None if the data
+    cannot decide the condition. `failure` is the exit code to use if the condition
+    fails.
     """
 
     name: str
@@ -267,7 +277,7 @@ class Condition:
 
 
 def conditions_of(result: RunResult, earlier: RunResult | None) -> list[Condition]:
-    """Evaluate every condition of the gate."""
+    """Evaluate the pass/fail conditions of `chandlery bench gate` for a run."""
     found = []
     for target in result.targets:
         found += [_measured(result, target), _checked(target)]
@@ -281,8 +291,8 @@ def conditions_of(result: RunResult, earlier: RunResult | None) -> list[Conditio
 
 
 def exit_code_of(conditions: list[Condition]) -> Exit:
-    """Return the gate's exit code. A failed check takes precedence over invalid
-    measurements and undecided conditions.
+    """Return the exit code of `chandlery bench gate`. A failed check takes precedence
+    over invalid measurements and undecided conditions.
     """
     failures = {c.failure for c in conditions if c.holds is False}
     if Exit.CHECK_FAILED in failures:
@@ -367,8 +377,11 @@ def _no_worse(result: RunResult, earlier: RunResult) -> list[Condition]:
 
 
 def _compared(result: RunResult, difference: Difference) -> Condition:
-    """Return a condition that fails if a metric is significantly worse, holds if it is
-    shown to be no worse than the margin, and is otherwise undecided.
+    """Return the condition that one metric did not get worse between two runs.
+
+    The condition fails if the metric is significantly worse. It holds if the metric is
+    shown to be better or within the scenario's equivalence margin. Otherwise it is
+    undecided.
     """
     verdict, margin = difference.verdict, result.scenario.trials.equivalence_ratio
     name = (

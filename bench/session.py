@@ -6,11 +6,11 @@
         await session.end()
         audit = await session.audit()
 
-`trial` uses a `Session` to run a scenario's load and faults. `steady_load` starts a
-target and keeps it under a light, constant load while the caller injects faults one at
-a time. Leaving its block lets all customers finish and stops the target. Operations are
-recorded in `history.jsonl` and events in `events.jsonl`; verdicts are computed
-elsewhere, from these files and from audits.
+The `trial` module uses a `Session` to run a scenario's load and faults. `steady_load`
+starts a target and keeps it under a light, constant load while the caller injects
+faults one at a time. Leaving the `async with` block lets all customers finish and stops
+the target. Operations are recorded in `history.jsonl` and events in `events.jsonl`.
+Other modules compute the results from these files and from the target's stored orders.
 """
 
 import asyncio
@@ -71,20 +71,26 @@ if TYPE_CHECKING:
 
 POLL_S = 0.1
 WATCH_S = 0.2
-LONG_S = 1  # the wait after which the live page counts a customer as waiting
-STEADY_S = 2.0  # operations must have worked for this long to count as healthy
-LATELY_S = 3.0  # each operation must have succeeded this recently
+LONG_S = 1  # The live web page counts a customer as waiting after this many seconds.
+# A target counts as healthy once no operation has failed for this many seconds.
+STEADY_S = 2.0
+# A target counts as healthy only if every kind of operation has succeeded within this
+# many seconds.
+LATELY_S = 3.0
 AGAIN_S = 60.0  # the time allowed for recovery after a fault
 BETWEEN_S = 1.5
-OPENS_IN_S = 0.1  # the delay between `doors` being set and the load's start
-LOOKS = 4  # audits, BETWEEN_S apart, before an order counts as lost
+# Seconds from the start signal (`SteadyLoad.doors`) to the start of the load.
+OPENS_IN_S = 0.1
+# The stored orders are read up to this many times before a missing order counts as
+# lost.
+LOOKS = 4
 AUDIT_ATTEMPTS = 20
 AUDIT_PAUSE_S = 1.0
 T = TypeVar("T")
 
 
 class KeptHistory(LineWriter):
-    """A history file that also keeps its records in memory."""
+    """A writer for the log of client operations that also keeps them in memory."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
@@ -97,7 +103,7 @@ class KeptHistory(LineWriter):
 
 
 class OrderSource(Protocol):
-    """A target's orders: as clients recorded them, and as the target reports them."""
+    """Access to the orders that clients placed and to those that the target stores."""
 
     @property
     def records(self) -> Sequence[Record]:
@@ -111,8 +117,9 @@ class OrderSource(Protocol):
 
 
 class Session:
-    """One load on one running target. `folder` receives the samples; times are seconds
-    since the start of the load."""
+    """One period of load on one running target. Samples are written to `folder`. Times
+    are in seconds since the start of the load.
+    """
 
     def __init__(
         self, running: Running, scenario: Scenario, folder: Path, progress: Progress
@@ -126,7 +133,8 @@ class Session:
         client, places = scenario.client, running.folder
         self.adapter = make_adapter(running.descriptor, places, client)
         self.happened: list[dict[str, Any]] = []
-        # see `Generator.waiting`
+        # Client operations in progress, with their start times; see
+        # `Generator.waiting`.
         self.waiting: Mapping[int, tuple[Operation, int]] = {}
         self.writers: dict[str, LineWriter] = {}
         self.clock: Clock
@@ -135,7 +143,7 @@ class Session:
 
     @asynccontextmanager
     async def connected(self) -> AsyncIterator[None]:
-        """Connect to the target for the duration of the block."""
+        """Stay connected to the target while the `async with` block runs."""
         if self.running.distances is not None and self.scenario.sites:
             self.adapter = await _abroad(self.adapter, self.running, self.scenario)
         try:
@@ -146,8 +154,9 @@ class Session:
             await self.adapter.close()
 
     def control(self) -> Control | None:
-        """Return a new connection to the supervisor, or None if the target has none.
-        Separate connections keep a slow request from delaying others.
+        """Return a new connection to the target's process supervisor, or None if there
+        is no supervisor. Each caller gets its own connection, so that one slow request
+        does not delay other callers.
         """
         if self.descriptor.control is None:
             return None
@@ -156,11 +165,13 @@ class Session:
         return control
 
     def injector(self, control: Control, no_links: str) -> FaultInjector:
-        """Return a new fault injector. `no_links` is the reason that it reports if
-        links cannot be cut.
+        """Return a new fault injector. `no_links` is the error message to report if a
+        network fault is requested and cannot be injected.
         """
         equipment = self.running.equipment
-        # Healing removes all of an instance's filters, so each injector gets its own.
+        # Give each injector its own `Cgroups` object. Undoing a fault removes all
+        # packet filters of that object, which would also undo the faults of other
+        # injectors.
         if equipment.cgroups is not None:
             cgroups = Cgroups(equipment.cgroups.folder)
             self._closing.callback(cgroups.close)
@@ -171,8 +182,8 @@ class Session:
     async def recording(
         self, delay_s: float, *more: str, keeps_records: bool = False
     ) -> AsyncIterator[None]:
-        """Start the clock with the load `delay_s` ahead, and open the sample files. All
-        files are closed afterwards, even if closing one fails.
+        """Start the clock and open the sample files. The load begins in `delay_s`
+        seconds. On exit all files are closed, even if closing one of them fails.
         """
         async with AsyncExitStack() as closing:
             timer = PreciseTimer()
@@ -190,7 +201,9 @@ class Session:
             yield
 
     def _map(self, distances: "Distances") -> AbstractAsyncContextManager[None]:
-        """Publish the site placement for the live page, and accept its site faults."""
+        """Tell the live web page which geographic site each component is at, and inject
+        the site outages that the user requests on that page.
+        """
         from chandlery.bench.live.places import breaking_places
 
         control = self.control()
@@ -201,7 +214,7 @@ class Session:
         return breaking_places(self.folder, injector, self.show)
 
     def event(self, event: str, component: str = "", **facts: object) -> float:
-        """Record an event; returns its time."""
+        """Record an event, and return its time in seconds since the load began."""
         now_ns = self.clock.now_ns()
         line = {"at_ns": now_ns, "event": event, "component": component, **facts}
         self.writers[EVENTS].line(line)
@@ -209,7 +222,9 @@ class Session:
         return now_ns / NS_PER_S
 
     def show(self) -> None:
-        """Flush the history and write the waiting customers for the live page."""
+        """Update the files that the live web page reads: the log of operations and the
+        customers who are currently waiting.
+        """
         self.writers[HISTORY].flush()
         waiting = self.waiting.values()  # ordered from the longest wait to the shortest
         buying = [
@@ -233,7 +248,7 @@ class Session:
         return self.clock.now_ns() / NS_PER_S
 
     async def wait(self, seconds: float) -> None:
-        """Keep the load running for this long."""
+        """Sleep for `seconds` seconds while the load keeps running."""
         await self.clock.sleep_until(self.clock.now_ns() + int(seconds * NS_PER_S))
 
     async def holder(self, role: str) -> str | None:
@@ -241,7 +256,9 @@ class Session:
         return None if self._locate is None else await self._locate(role)
 
     async def audit(self) -> Audit:
-        """Read back every order, with retries, as a target may still be recovering."""
+        """Read all stored orders from the target. Failed reads are retried, because the
+        target may still be recovering from a fault.
+        """
         for attempt in range(AUDIT_ATTEMPTS):
             try:
                 return await self.adapter.audit()
@@ -253,7 +270,7 @@ class Session:
 
 
 async def _abroad(auditor: Adapter, running: Running, scenario: Scenario) -> Adapter:
-    """Return a composite client with one adapter for each of the target's sites."""
+    """Return a client that sends each customer's requests from that customer's site."""
     assert running.distances is not None, "the target stands in several places"
     running.distances.gather()
     places = [
@@ -272,11 +289,13 @@ async def _abroad(auditor: Adapter, running: Running, scenario: Scenario) -> Ada
 class SteadyLoad:
     """The parameters of `steady_load`.
 
-    - `load_s` is the maximum duration, and `faults` are the kinds to prepare for.
+    - `load_s` is the maximum duration of the load.
+    - `faults` lists the kinds of fault that the target must support.
     - `has_cgroups` is passed to `Launcher`.
-    - `admit` filters the planned sessions, and `comes` decides about each when due.
+    - `admit` filters the planned client sessions before the load starts.
+    - `comes` is called when a session is due, and returns False to skip it.
     - `sites` is a comma-separated list of cities for the target and its customers.
-    - `doors`, if given, delays the load until the event is set.
+    - `doors` is an optional event; the load does not start until it is set.
     - `furnish` is awaited once the target runs, before any client connects.
     - `signed` is the number of sessions whose orders are signed in advance (None: all).
     - `scenario` is the text of a scenario that replaces `steady.toml`.
@@ -326,13 +345,15 @@ class SteadySession(Session):
 
     @property
     def failure(self) -> BaseException | None:
-        """The exception that ended the load or its watcher early, if one did."""
+        """The exception that ended the load task or the monitoring task, if any."""
         ended = (t.exception() for t in self._tasks if t.done() and not t.cancelled())
         return next(filter(None, ended), None)
 
     @asynccontextmanager
     async def under_load(self) -> AsyncIterator[None]:
-        """Run the load during the block, and let all sessions finish afterwards."""
+        """Run the load during the `async with` block. On exit, wait for the client
+        sessions that are still in progress.
+        """
         scenario, adapter = self.scenario, self.adapter
         designs = len(await adapter.catalogue())
         visits = schedule(scenario, scenario.seed, designs, kept_max=0)
@@ -379,15 +400,15 @@ class SteadySession(Session):
         return moment_s, method
 
     async def end(self) -> float:
-        """Undo the fault; returns when that was requested."""
+        """Undo the current fault, and return the time at which undoing began."""
         moment_s = self.event("healing")
         await self._injector.end()
         self.event("healed")
         return moment_s
 
     async def split(self, side: Collection[str]) -> None:
-        """Undo the current fault, and partition these components from all others.
-        Raises NotRun if that is not possible.
+        """Undo the current fault, then partition the components in `side` from all
+        other components. Raises NotRun if the partition cannot be injected.
         """
         await self._injector.undo()
         if side:
@@ -396,8 +417,8 @@ class SteadySession(Session):
             self.event("healed")
 
     async def well(self, within_s: float) -> float | None:
-        """Wait until every operation has worked for STEADY_S. Return the time of the
-        last failure before that, or None on timeout.
+        """Wait until every kind of operation has worked for STEADY_S seconds. Return
+        the time of the last failure, or None if `within_s` seconds pass first.
         """
         deadline_s = self.now_s + within_s
         while self.now_s < deadline_s:
@@ -408,7 +429,9 @@ class SteadySession(Session):
         return None
 
     async def _watch(self) -> None:
-        """Record changes of components' states and of the primary, until cancelled."""
+        """Record an event whenever a component's state or the primary database changes.
+        Runs until cancelled.
+        """
         control = self.control()
         assert control is not None, "checked before"
         states: dict[str, str] = {}
@@ -430,9 +453,11 @@ class SteadySession(Session):
 def works_since(
     records: Sequence[Record], operations: Sequence[str], now_s: float
 ) -> float | None:
-    """Return the time of the last recent failure (0 if none), or None unless every
-    operation has just succeeded. Success is required because hanging requests have not
-    failed yet.
+    """Return the time since which all operations have worked, or None if they do not.
+
+    The result is the time of the last recent failure, or 0 if there was none. Every
+    kind of operation must also have succeeded recently. The absence of failures is not
+    enough, because a hanging request has not failed yet.
     """
     failed_s, served = 0.0, dict.fromkeys(operations, 0.0)
     for record in reversed(records):
@@ -489,9 +514,11 @@ def _scenario(plan: SteadyLoad) -> Scenario:
 
 
 def run_loop(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on uvloop where it is installed, else on asyncio. SIGTERM and a
-    closed terminal cancel it as Ctrl-C does, so that it stops what it has started; then
-    SystemExit is raised."""
+    """Run a coroutine on uvloop if it is installed, and otherwise on asyncio.
+
+    SIGTERM and SIGHUP cancel the coroutine, as Ctrl-C does, so that it can stop the
+    processes that it started. SystemExit is raised afterwards.
+    """
     signals: list[int] = []
     with asyncio.Runner(loop_factory=new_loop) as runner:
         try:
@@ -511,7 +538,9 @@ async def _until_stopped(main: Coroutine[Any, Any, T], signals: list[int]) -> T:
         task.cancel()
 
     for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:  # nohup ignores SIGHUP
-            with suppress(ValueError, RuntimeError):  # not in the main thread
+        # Leave an ignored signal alone, such as SIGHUP under nohup.
+        if signal.getsignal(number) is signal.SIG_DFL:
+            # Signal handlers can be installed only in the main thread.
+            with suppress(ValueError, RuntimeError):
                 asyncio.get_running_loop().add_signal_handler(number, stop, number)
     return await main

@@ -4,10 +4,11 @@
     plan = placement(sites, components_of(spec))
     plan.site_of["db2"], plan.why
 
-`cities.toml` ships round-trip times between well-known cities, with their source, and a
-site may give its own. By default, components are placed as a good operator would place
-them: the primary database nearest to the customers on average, its standbys elsewhere,
-and edge servers and validators each at a different site.
+`cities.toml` lists round-trip times between well-known cities, with their source. A
+scenario may also give its own times. By default, components are placed as a good
+operator would place them. The primary database is at the site nearest to the customers
+on average, and its standbys are at other sites. Edge servers and validators are each at
+a different site.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,7 +27,8 @@ ROUND_TRIP_MS_MAX = 1000.0
 FIELDS = ("name", "share", "utc_offset_h", "round_trips_ms", "holds")
 DATABASE, VALIDATOR, EDGE = "database", "validator", "edge"
 BALANCER, DNS = "balancer", "dns"
-PRIMARY_ROLE = "primary"  # a role that one database holds, not a component
+# "primary" is not a component of its own, but a role that one of the databases holds.
+PRIMARY_ROLE = "primary"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,22 +36,22 @@ class Site:
     """A region with clients and machines. A scenario has no sites, or 2 to 12."""
 
     name: str
-    """A unique name. A city in `bench/cities.toml` comes with its time zone and
-    round-trip times. Required.
+    """The site's unique name. For a city listed in `bench/cities.toml`, the time zone
+    and round-trip times are already known. Required.
     """
     share: float
     """The site's share of the clients, relative to the other sites. The default is 1.
     """
     utc_offset_h: float
-    """The time zone, from -12 to 14, by which a daily curve is shifted. The default is
-    the city's, or 0.
+    """The site's offset from UTC in hours, from -12 to 14. It shifts the daily load
+    curve of the site's clients. The default is the city's offset, or 0.
     """
     round_trips_ms: tuple[float, ...]
-    """The round-trip time to each site. A scenario gives it by site name, such as `{
-    tokyo = 230 }`, with at most 1,000 ms.
+    """The round-trip time to each site, at most 1,000 ms. In a scenario file, write a
+    table keyed by site name, such as `{tokyo = 230}`.
     """
     holds: tuple[str, ...] = ()
-    """The components or roles to place at this site instead of automatically."""
+    """The components or roles to put at this site, overriding automatic placement."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,8 +155,9 @@ def centre_of(sites: Sequence[Site]) -> int:
 
 
 def nearest_to_all(sites: Sequence[Site], count: int) -> list[int]:
-    """Choose `count` sites that minimize the customers' mean round-trip time to the
-    nearest one. The choice is greedy, so a smaller result is a prefix of a larger one.
+    """Choose `count` sites so that the mean round-trip time from a customer to the
+    nearest chosen site is low. Sites are added greedily, so the result for a smaller
+    `count` is a prefix of the result for a larger one.
     """
     chosen: list[int] = []
     for _ in range(min(count, len(sites))):
@@ -168,7 +171,7 @@ def _mean_way_ms(sites: Sequence[Site], entrances: Sequence[int]) -> float:
 
 
 def by_distance(sites: Sequence[Site], site: int) -> list[int]:
-    """Return all sites in order of their distance from `site`, itself first."""
+    """Return the indices of all sites, sorted by round-trip time from `site`."""
     return sorted(range(len(sites)), key=lambda n: sites[site].round_trips_ms[n])
 
 
@@ -188,9 +191,11 @@ def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
             stands = [centre, *islice(cycle(elsewhere), len(names) - 1)]
         elif role == VALIDATOR:
             stands = cycle(nearest_to_all(sites, len(names)))
-        elif role == EDGE:  # edges skip the site of the load balancer
+        # Put edge servers at sites other than the load balancer's site.
+        elif role == EDGE:
             stands = cycle(nearest_to_all(sites, 1 + len(names))[1:])
-        elif is_regional:  # the second region also has the first standby
+        # Use two regions: the central site, and the site of the first standby database.
+        elif is_regional:
             stands = cycle([centre, elsewhere[0]])
         site_of |= dict(zip(names, stands, strict=False))
     wished = _wished(sites, roles)
@@ -207,7 +212,9 @@ def roles_only_in(
 
 
 def _wished(sites: Sequence[Site], roles: Mapping[str, str]) -> dict[str, int]:
-    """Return the placements that the scenario sets. Component names override roles."""
+    """Return the site index of each component that the scenario places explicitly. A
+    placement by component name overrides a placement by role.
+    """
     found: dict[str, int] = {}
     for by_role in (True, False):
         for number, site in enumerate(sites):

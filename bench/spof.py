@@ -1,10 +1,11 @@
-"""`chandlery bench spof`: injects each fault into each component of a target.
+"""`chandlery bench spof` finds the single points of failure of a target.
 
-For each pair: inject, hold, undo, audit. A fault is held until every operation has
-worked again for a while (failover is complete) or for `hold_s_max`, and at least for
-`hold_s_min`. A database cluster elects a new primary only once its lease has expired,
-so `hold_s_max` must exceed the lease. The target must be healthy again before the next
-fault; if it is not, it is replaced by a fresh one.
+Each kind of fault is injected into each component in turn. The fault is then undone,
+and the stored orders are checked. A fault lasts at least `hold_s_min` seconds. It ends
+once failover is complete, meaning that every operation works again, or after
+`hold_s_max` seconds. `hold_s_max` must exceed the lease of a primary database, because
+a new primary is elected only after the lease expires. If the target is not healthy
+again before the next fault, it is replaced by a fresh instance.
 """
 
 import argparse
@@ -61,11 +62,12 @@ from chandlery.common.installed import how_to_get_extras
 if TYPE_CHECKING:
     from chandlery.bench.browser import PageVisits
 
-QUIET_S = 4.0  # undisturbed load before the first fault, as a reference
+QUIET_S = 4.0  # Seconds of load before the first fault, used to measure normal latency.
 STAGE_S_MAX = 1500.0
 HOLD_S_MIN, HOLD_S_LONGEST = 5.0, 600.0
 FAULTS = ("kill", "pause", "partition")
-FAULTS_OF_SITES = ("kill", "partition")  # a site's machines fail, or it is partitioned
+# Faults for a whole site: all its machines fail, or it is partitioned from the rest.
+FAULTS_OF_SITES = ("kill", "partition")
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -180,7 +182,9 @@ class Shown:
 
 
 async def run_matrix(plan: SpofPlan, terminal: Terminal) -> Matrix:
-    """Test all cells of one target. If it cannot be started, the matrix says so."""
+    """Test every pair of component and fault on one target. If the target cannot be
+    measured, the result's `missing` field holds the reason.
+    """
     done: list[Cell] = []
     matrix = Matrix(plan.target, "", (), ())
     number = 0
@@ -203,8 +207,9 @@ async def run_matrix(plan: SpofPlan, terminal: Terminal) -> Matrix:
 async def _one_stage(
     plan: SpofPlan, number: int, done: list[Cell], terminal: Terminal
 ) -> tuple[Matrix, bool]:
-    """Test one instance of the target for as many faults as it survives; returns the
-    matrix and whether all faults are done."""
+    """Start the target, and inject the remaining faults until it fails to recover from
+    one. Return the results so far, and whether all faults have been tested.
+    """
     stage_name = f"stage-{number}"
     load = SteadyLoad(
         plan.target,
@@ -235,7 +240,8 @@ async def _one_stage(
             shown.cells.append(dataclasses.replace(cell, stage=stage_name))
             if cell.not_run is None and cell.well_again_s is None:
                 break
-    # The history is complete for the faults only after the load has ended.
+    # Judge the faults only now that the load has ended, because operations in progress
+    # are not recorded until they finish.
     usual = usual_p99s(session.records, session.operations, shown.quiet)
     judged = [
         judge(cell, session.records, session.operations, usual) for cell in shown.cells
@@ -262,8 +268,10 @@ async def _one_stage(
 def _todo(
     plan: SpofPlan, session: SteadySession, done: Sequence[Cell], has_primary: bool
 ) -> Iterator[tuple[str, str]]:
-    """Yield the remaining (component, fault) pairs. The primary is tested separately
-    after the components, because the first fault on it moves the role.
+    """Yield the (component, fault) pairs that have not been tested yet.
+
+    "primary" is tested as an extra entry after the named components. It stands for
+    whichever database is the primary at that time, which changes with each failover.
     """
     have = {(cell.asked, cell.fault) for cell in done}
     names = [component.name for component in session.descriptor.components]
@@ -281,7 +289,9 @@ def _todo(
 async def _one_cell(
     plan: SpofPlan, session: SteadySession, asked: str, fault: str, shown: Shown
 ) -> Cell:
-    """Inject one fault and audit the orders. The returned cell has no verdicts yet."""
+    """Inject one fault, undo it, and check for lost or duplicated orders. The effect on
+    each operation is added to the result later, by `judge`.
+    """
     visits, limits_s = shown.visits, (plan.hold_s_min, plan.hold_s_max)
     until = None if visits is None else visits.succeed
     cell = await break_part(session, asked, fault, limits_s, until)
@@ -304,9 +314,10 @@ async def break_part(
 ) -> Cell:
     """Inject a fault, undo it once every operation works again, and await recovery.
 
-    `asked` is a component or "primary". `limits_s` is the fault's minimum and maximum
-    duration. `until` is an extra wait before the fault is undone; it is called with the
-    fault's start time and the seconds that remain.
+    `asked` is a component name or "primary". `limits_s` holds the fault's minimum and
+    maximum duration. The optional callback `until` is awaited before the fault is
+    undone. Its arguments are the fault's start time and the seconds left of the maximum
+    duration.
     """
     holder = await session.holder(PRIMARY)
     component = (holder or asked) if asked == PRIMARY else asked
@@ -342,8 +353,9 @@ async def break_part(
 async def new_losses(
     source: OrderSource, shown: Shown
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the orders that were lost or duplicated since the last audit. The audit is
-    repeated, because a lagging node can make an order look lost.
+    """Return the orders that were lost, and those duplicated, since the last call. If
+    orders seem lost, the stored orders are read again, because a node may only be
+    lagging.
     """
     settled = list(source.records)
     lost, twice = set[str](), set[str]()
@@ -366,8 +378,8 @@ def judge(
     operations: Sequence[str],
     usual: dict[str, float | None],
 ) -> Cell:
-    """Return the cell with a verdict for each operation. `usual` holds each operation's
-    p99 latency without faults.
+    """Add the effect on each kind of operation to the result of one fault. `usual`
+    holds each operation's p99 latency without faults.
     """
     if cell.not_run is not None:
         return cell
@@ -384,7 +396,7 @@ def judge(
 
 
 def _with_page(cell: Cell, acts: Sequence[Act], usual: dict[str, float]) -> Cell:
-    """Return the cell with the delays that browser users experienced."""
+    """Add the delays that browser users experienced to the result of one fault."""
     if cell.seen is None:
         return cell
     span = Span(cell.begun_s, cell.ended_s)

@@ -1,21 +1,23 @@
 """`chandlery bench sustained` offers orders to a running chain at a constant rate.
 
-Orders are signed in advance and submitted in batches over all nodes. An order is final
-when a block contains it and its receipt reports success, and its latency counts from
-the planned submission. If a node's pool is full, the order is resent and later ones
-queue behind it, so an excessive rate measures the chain's maximum throughput.
+Orders are signed in advance and submitted in batches to all nodes. An order is final
+when a block contains it and its receipt reports success. Its latency counts from the
+planned submission time. If a node's transaction pool is full, the order is resent and
+later orders queue behind it. Offering too high a rate therefore measures the chain's
+maximum throughput.
 
-The command reports orders/s, finality latency, and CPU time per order and component.
-CPU time is also given in units of `ecrecover` time, measured during the same run, and
-optionally by thread and phase. A rate at which the base fee keeps rising is not
-sustainable, because the fee will exceed the orders' limit.
+The command reports orders/s, finality latency, and each component's CPU time per order.
+CPU time is also given in multiples of the time for one `ecrecover`, and optionally by
+thread and execution phase. A rate at which the base fee keeps rising is not
+sustainable, because the base fee will exceed the orders' maximum fee.
 
-With `--overload FACTOR`, the given rate, which should be near the network's maximum, is
-followed by FACTOR times that rate. Each customer waits for a response before sending
-the next order and retries refused ones; the rate counts these attempts. Throughput is
-measured from the end of the warm-up (the first fifth) to the last attempt. Under
-overload, throughput must stay above KEPT_MIN of the first load's, every refusal must
-give a reason, and every accepted order must become final.
+With `--overload FACTOR` there are two loads. The first uses the given rate, which
+should be near the network's maximum. The second uses FACTOR times that rate. Each
+customer waits for a response before sending the next order, and retries refused orders.
+Retries count towards the rate. Throughput is measured from the end of the warm-up (the
+first fifth of the load) to the last attempt. The test passes if the second load keeps
+the fraction KEPT_MIN of the first load's throughput, every refusal gives a reason, and
+every accepted order becomes final.
 """
 
 import argparse
@@ -55,11 +57,14 @@ ENVELOPE = bytes([1]) * 192
 POLL_S = 0.02
 FINAL_TIMEOUT_S = 120.0
 CUSTOMERS_MAX = 1_000
-REQUEST_ORDERS_MAX = 1_000  # a node's default limit for one batch
+# A node's default limit on the number of calls in one JSON-RPC batch.
+REQUEST_ORDERS_MAX = 1_000
 PURSE_WEI = 10**20
 KEPT_MIN = 0.8
 WARM_UP = 0.2
-HELD_IN_POOL = 25_000  # orders signed in addition, to fill the pools
+# Number of extra orders to sign in advance, enough to fill the nodes' transaction
+# pools.
+HELD_IN_POOL = 25_000
 PAID_POLL_S = 0.2
 DUPLICATE_REFUSALS = ("already known", "nonce too low")
 REFUSED_FOR_NOW = (
@@ -75,7 +80,7 @@ MAIN_THREAD = "loop"
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Print the results, and return 1 if the overload conditions do not hold."""
+    """Run the command and print its results. Return 1 if the --overload test fails."""
     plan = Plan(
         arguments.directory,
         shop_address(arguments.shop),
@@ -116,7 +121,7 @@ class Plan:
 
 @dataclass(slots=True)
 class Progress:
-    """The state of all orders so far, by hash. Times are monotonic seconds."""
+    """The state of all orders, by transaction hash. Times are monotonic seconds."""
 
     sent: dict[str, float] = field(default_factory=dict)
     """The planned submission time of each order."""
@@ -128,7 +133,7 @@ class Progress:
     gaps: dict[str, int] = field(default_factory=dict)
     """The lowest permanently refused nonce of each sender."""
     put_off: dict[str, str] = field(default_factory=dict)
-    """The reason for which each deferred order was first refused."""
+    """For each order that a node temporarily refused, the first reason given."""
 
     def note(self, order: Signed, answer: Any) -> None:
         """Record a node's final response to an order."""
@@ -161,7 +166,7 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Spent:
-    """Resources used by a thread since it began."""
+    """The CPU time and page faults of a thread since it started."""
 
     cpu_s: float = 0.0
     kernel_s: float = 0.0
@@ -181,13 +186,13 @@ class Spent:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """All counters at one moment."""
+    """A snapshot of the network's resource counters and base fee."""
 
     sample: Mapping[str, Any]
     threads: Mapping[str, Mapping[str, Spent]] = field(default_factory=dict)
     """The resource use of each thread, by component."""
     phases_s: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
-    """The executor's CPU seconds in each phase, by component."""
+    """CPU seconds in each phase of transaction execution, by component."""
     base_fee: int = 0
     """The base fee of the latest block, in wei."""
 
@@ -204,7 +209,8 @@ def threads_of(pid: int, proc: Path = PROC) -> dict[str, Spent]:
             continue
         if folder.name == str(pid):
             name = MAIN_THREAD
-        # The name in brackets may hold any character; fields are counted after it.
+        # The thread name is in parentheses and may contain spaces, so split only the
+        # text after the last ")".
         fields = stat[stat.rindex(")") + 2 :].split()
         spent = Spent(cpu_ns / 1e9, int(fields[12]) * TICK_S, int(fields[7]))
         found[name] = found.get(name, Spent()) + spent
@@ -212,8 +218,8 @@ def threads_of(pid: int, proc: Path = PROC) -> dict[str, Spent]:
 
 
 def profile_of(before: Reading, after: Reading, orders: int) -> dict[str, Any]:
-    """Return each thread's CPU time, kernel time and page faults, and each phase's CPU
-    time, per order and component. Restarted components are omitted.
+    """Return each component's resource use per order, by thread and by execution phase.
+    Components that restarted between the two readings are omitted.
     """
     threads = {}
     for name, now in after.threads.items():
@@ -249,9 +255,9 @@ def _rows(spent: Mapping[str, Spent], orders: int) -> dict[str, dict[str, float]
 def recovery_us() -> float:
     """Measure the median CPU microseconds of one `ecrecover` on the calling thread.
 
-    Absolute times depend on the machine and its load. Every validator recovers the
-    sender of every order with libsecp256k1, so costs in units of this time can be
-    compared between machines.
+    Absolute CPU times depend on the machine and its load. Expressing them as multiples
+    of this time makes them comparable between machines. `ecrecover` is a natural unit,
+    because every validator runs it once per order, with libsecp256k1.
     """
     secret = (7).to_bytes(32, "big")
     messages = [hashlib.sha256(bytes([at])).digest() for at in range(100)]
@@ -277,7 +283,7 @@ class Target:
     names: tuple[str, ...]
 
     async def read(self, has_profile: bool) -> Reading:
-        """Read all counters. Raises BenchError."""
+        """Read the network's resource counters and base fee. Raises BenchError."""
         found = await sample(self.control)
         newest = await self.nodes.anywhere("eth_getBlockByNumber", "latest", False)
         base_fee = int(newest["baseFeePerGas"], 16)
@@ -294,7 +300,7 @@ class Target:
 
 @asynccontextmanager
 async def opened(plan: Plan) -> AsyncIterator[Target]:
-    """Connect to the network in a folder. Raises BenchError."""
+    """Connect to the network that runs in `plan.directory`. Raises BenchError."""
     try:
         descriptor = json.loads((plan.directory / "descriptor.json").read_text())
         endpoints, socket = descriptor["endpoints"], str(descriptor["control"])
@@ -319,8 +325,9 @@ async def paced(
     nodes: Nodes,
     send: Callable[[int, float], Coroutine[Any, Any, None]],
 ) -> float:
-    """Call `send(node, planned)` for each batch on schedule, without awaiting earlier
-    ones. Once all have finished, return the time at which the last was started.
+    """Call `send(node, planned_time)` for each batch at its scheduled time, without
+    waiting for earlier calls. When all calls have finished, return the time at which
+    the last call started.
     """
     begun, step = time.monotonic(), 0
     try:
@@ -338,7 +345,7 @@ async def paced(
 @asynccontextmanager
 async def followed(nodes: Nodes, progress: Progress) -> AsyncIterator[None]:
     """Record the receipts of new blocks in `progress` during the `with` block."""
-    # before any order is sent
+    # Read the starting height now, before the caller sends any order.
     height = int(await nodes.anywhere("eth_blockNumber"), 16)
     watcher = asyncio.create_task(_follow(nodes, progress, height))
     try:
@@ -369,8 +376,8 @@ async def _follow(nodes: Nodes, progress: Progress, height: int) -> None:
 
 
 async def settled(is_settled: Callable[[], bool], within_s: float) -> None:
-    """Wait until a condition holds or the time is up. A timeout is not an error,
-    because the results show what is missing.
+    """Wait until `is_settled()` is true, for at most `within_s` seconds. A timeout
+    raises no error, because unfinished orders are reported in the results.
     """
     end = time.monotonic() + within_s
     while True:
@@ -421,8 +428,11 @@ def request_of(orders: Iterable[Signed]) -> Batch:
 
 
 class Line:
-    """A retry queue for one node's orders. Orders that its pool defers are resent,
-    oldest first, until the node has accepted none for FINAL_TIMEOUT_S.
+    """A retry queue for the orders sent to one node.
+
+    Orders that the node refuses temporarily, for example because its transaction pool
+    is full, are resent oldest first. Retrying stops when the node has accepted no order
+    for FINAL_TIMEOUT_S seconds.
     """
 
     def __init__(self, nodes: Nodes, node: int, batch: int, progress: Progress) -> None:
@@ -430,12 +440,13 @@ class Line:
         self._progress = progress
         self._offered = 0
         self._waiting: list[tuple[int, Signed]] = []
-        """A heap of the deferred orders, by sequence number."""
+        """A heap of the orders that wait to be resent, by sequence number."""
         self._is_worked_off = False
 
     async def offer(self, orders: Iterable[Signed]) -> None:
-        """Submit orders, or queue them behind deferred ones. The call that starts the
-        queue returns only when it has drained.
+        """Submit orders, or queue them if earlier orders are waiting to be resent. The
+        call that first meets a temporary refusal resends the whole queue before it
+        returns.
         """
         part = list(enumerate(orders, self._offered))
         self._offered += len(part)
@@ -464,7 +475,9 @@ class Line:
     async def _hand_in(
         self, part: list[tuple[int, Signed]], is_last: bool = False
     ) -> int:
-        """Submit orders, queue those that the node defers, and return their number."""
+        """Submit orders, and queue those that the node refuses temporarily. Return the
+        number of orders that were queued.
+        """
         calls = request_of(order for _, order in part)
         answers, again = await self._nodes.batch(self._node, calls), []
         for (number, order), answer in zip(part, answers, strict=True):
@@ -508,8 +521,8 @@ async def measure(plan: Plan) -> dict[str, Any]:
 
 
 async def _sign(plan: Plan, nodes: Nodes) -> list[list[Signed]]:
-    """Sign the orders for each node. Like a wallet, each account uses only one node, so
-    that its nonces arrive in order.
+    """Sign all orders in advance, and return one list per node. Each account sends to
+    only one node, as a wallet does, so that its nonces arrive in order.
     """
     accounts = read_funders(plan.directory / "accounts.json")[1:]
     fees = await read_fees(nodes)
@@ -595,13 +608,17 @@ class Terms(NamedTuple):
 
 @dataclass(slots=True)
 class Load:
-    """Counts of one of the two loads; both share the record of final orders."""
+    """The counters for one phase of the overload test: normal load or overload. Both
+    phases share one `progress` object, which records the finalized orders.
+    """
 
     rate: float
     progress: Progress
     attempts: int = 0
     accepted: dict[str, float] = field(default_factory=dict)
-    """The planned monotonic time of each order's accepted attempt, by hash."""
+    """For each accepted order, by hash: the scheduled `time.monotonic` time of the
+    attempt that the node accepted.
+    """
     refused: Counter[str] = field(default_factory=Counter)
     unanswered: Counter[str] = field(default_factory=Counter)
     begun: float = 0.0
@@ -618,7 +635,9 @@ class Load:
 
 
 async def compare(plan: Plan, factor: float) -> dict[str, Any]:
-    """Run both loads and return their results as JSON data. Raises BenchError."""
+    """Run the planned rate and then `factor` times that rate. Return the results as
+    JSON data. Raises BenchError.
+    """
     if factor <= 1:
         raise BenchError("an overload is more than 1 times the rate")
     async with opened(plan) as target:
@@ -632,7 +651,7 @@ async def compare(plan: Plan, factor: float) -> dict[str, Any]:
 
 
 def verdict(best: Load, over: Load) -> dict[str, Any]:
-    """Return the results of both loads, and whether the overload conditions hold."""
+    """Return the overload test's results for both loads, and whether it passed."""
     kept = over.final_per_s / best.final_per_s if best.final_per_s else 0.0
     lost = sum(len(_lost(load)) for load in (best, over))
     return {
@@ -677,7 +696,7 @@ class Crowd:
         return cls([Customer(account) for account in accounts], len(nodes.urls))
 
     def sign(self, terms: Terms, count: int) -> None:
-        """Distribute `count` newly signed orders over all customers."""
+        """Sign orders until the customers have at least `count`, evenly distributed."""
         each = -(-count // len(self.customers))
         for customer in self.customers:
             while len(customer.orders) < each:
@@ -697,7 +716,7 @@ async def _until_paid(nodes: Nodes, accounts: list[Account]) -> None:
 
 
 async def _run(plan: Plan, target: Target, crowd: Crowd, load: Load) -> None:
-    """Run one load and wait until every accepted order is final."""
+    """Offer orders at one rate, then wait until every accepted order is final."""
     nodes, attempts = target.nodes, load.rate * plan.seconds
     expected = plan.rate * plan.seconds * 1.5 + HELD_IN_POOL
     price = await price_at(nodes, plan.shop)
@@ -737,7 +756,8 @@ async def _attempt(
         load.progress.sent.setdefault(order.digest, planned)
     try:
         answers = await nodes.batch(node, calls)
-    except RequestFailed as error:  # the customers will resend these orders
+    # The orders stay in their customers' queues and will be resent.
+    except RequestFailed as error:
         load.unanswered[str(error)] += len(some)
         answers = []
     except RpcRefusal as refusal:

@@ -1,10 +1,11 @@
-"""Runs one trial, a scenario's load and faults on a target, and writes raw samples.
+"""Runs one trial: applies a scenario's load and faults to a target, and saves samples.
 
     await run_trial(TrialPlan(scenario, seed, running, folder, progress))
 
-Nothing is evaluated here. Failures, such as a failed audit or an unsupported fault, are
-recorded for the analysis to judge. A trial that is cancelled under load (Ctrl-C) keeps
-its samples and audits the orders before it ends.
+Nothing is evaluated here. Problems, such as an unsupported fault, are recorded for the
+`analysis` package to judge. After the load, the stored orders are read back from the
+target (the "audit"). A trial that is cancelled under load (Ctrl-C) keeps its samples
+and still runs the audit.
 """
 
 import asyncio
@@ -67,18 +68,25 @@ from chandlery.bench.workload.scenario import (
 from chandlery.bench.workload.scenario import Session as Visit
 from chandlery.common.documents import Unreadable, read_json
 
-CLEANUP_TIMEOUT_S = 30.0  # the time limit for cleanup and audit after an interruption
+# After Ctrl-C, the time limit for undoing faults, and also for reading the stored
+# orders.
+CLEANUP_TIMEOUT_S = 30.0
 PERIOD_S = 1.0  # the interval of progress lines and resource samples
 LATE_PERIOD_S = 0.25
 POLL_S = 0.1
-SETTLE_S = 3.0  # lets adaptive timeouts adjust to the delays between sites
+# Seconds to wait after latency is added between sites, so that adaptive timeouts can
+# adjust.
+SETTLE_S = 3.0
 DEAD_TIMEOUT_S = 10.0
 RECOVERY_WATCH_S = 120.0
-ENDS_PROCESSES = (DISK_FULL, FSYNC_ERROR)  # these faults may kill processes
+# Kinds of faults that may make the affected process exit.
+ENDS_PROCESSES = (DISK_FULL, FSYNC_ERROR)
 LOOKERS = 4
 IDLE_S, LOOKING_S = 0.5, 1.0
 IDLE_SHARE, IDLE_S_MAX = 0.2, 5.0
-"""Idle CPU is measured for this share of the baseline, from IDLE_S to IDLE_S_MAX."""
+"""Idle CPU use is measured for IDLE_SHARE of the duration of the fault-free phase, but
+for at least IDLE_S and at most IDLE_S_MAX seconds.
+"""
 PAST_BUYERS = 50
 PAST_ATTEMPTS = 5
 PAST_ATTEMPT_TIMEOUT_S = 20.0
@@ -91,9 +99,10 @@ Load = Generator | PoolLoad
 class TrialPlan:
     """The inputs of a trial.
 
-    `folder` receives the raw samples, and `facts` identify the trial within its run. A
-    probe of the load sweep is not audited, and stops early once it has missed the SLO.
-    The load comes from `pool`, or else from this process.
+    Raw samples are written to `folder`, and `facts` identify the trial within its run.
+    `is_probe` marks a short measurement of the search for the maximum throughput. Such
+    a measurement stops once it has missed the SLO, and its stored orders are not
+    checked. The workers in `pool` generate the load; without a pool, this process does.
     """
 
     scenario: Scenario
@@ -107,8 +116,9 @@ class TrialPlan:
 
 
 async def run_trial(plan: TrialPlan) -> None:
-    """Provision, run the load with faults, audit; the folder then holds the whole
-    trial."""
+    """Create the customers, run the load and the faults, and read back the stored
+    orders. All samples are written to `plan.folder`.
+    """
     session = Session(plan.running, plan.scenario, plan.folder, plan.progress)
     async with session.connected():
         try:
@@ -191,8 +201,9 @@ async def _load_of(
 async def _under_load(
     plan: TrialPlan, session: Session, visits: Sequence[Visit], load: Load
 ) -> tuple[LoadReport, float | None]:
-    """Run the load, the faults and the resource meter concurrently. Return the load's
-    report, and the time at which a probe was abandoned, if it was.
+    """Run the load, inject the faults and sample resource use, all concurrently. Return
+    the load's report, and the time at which the load was stopped early for missing the
+    SLO (None if it was not).
     """
     scenario = plan.scenario
     async with session.recording(load.start_delay_s, COMPONENTS):
@@ -216,7 +227,8 @@ async def _under_load(
                 await asyncio.wait({work})
                 given_up_s = late.result() if late and late.done() else None
                 if meter is not None and given_up_s is not None:
-                    metering.cancel()  # the remaining samples would have no load
+                    # The load was stopped early, so stop sampling resource use too.
+                    metering.cancel()
                 await faults.mend()
         except BaseExceptionGroup as problems:
             raise problems.exceptions[0] from None
@@ -233,8 +245,8 @@ async def _under_load(
 
 
 async def _last_look(session: Session) -> None:
-    """Audit the orders after an interruption, so that losses are still detected. A
-    second interruption cancels the audit.
+    """Read back the stored orders after Ctrl-C, so that lost orders are still detected.
+    A second Ctrl-C cancels the read.
     """
     session.progress("interrupted: reading the orders back (Ctrl-C again: leave now)")
     with suppress(TimeoutError, BenchError):
@@ -243,7 +255,7 @@ async def _last_look(session: Session) -> None:
 
 
 async def _store_audit(session: Session) -> str | None:
-    """Run and store the audit. Return the error text if it fails."""
+    """Read back the target's orders and save them. Return the error text on failure."""
     try:
         audit = await session.audit()
     except (BenchError, OSError) as error:
@@ -261,7 +273,7 @@ def _since(start_ns: int, line: dict[str, Any]) -> dict[str, Any]:
 
 
 async def _show(session: Session, load: Load) -> None:
-    """Update the progress line and the live page once a second."""
+    """Update the terminal's status line and the live web page once a second."""
     phases = session.scenario.phases
     while True:
         now_s = max(0.0, session.now_s)
@@ -275,11 +287,13 @@ async def _show(session: Session, load: Load) -> None:
 
 
 async def _give_up(session: Session, load: Load, visits: Sequence[Visit]) -> float:
-    """End a probe once it can no longer meet the SLO, and return that time.
+    """Stop the load once it can no longer meet the SLO, and return the time of the
+    stop.
 
     An SLO at quantile q allows a fraction 1-q of the orders to be late. Once more than
     that fraction of all planned orders are late, continuing would only fill the
-    target's queues. The analysis still judges the probe from its samples alone.
+    target's queues. The later analysis still decides from the samples whether the SLO
+    was met.
     """
     scenario = session.scenario
     planned = sum(
@@ -301,10 +315,12 @@ async def _give_up(session: Session, load: Load, visits: Sequence[Visit]) -> flo
 
 
 async def _meter(session: Session, control: Control) -> None:
-    """Sample the target's resource use every second, and exactly at the edges of the
-    baseline."""
+    """Sample the target's resource use every second, and also at the exact start and
+    end of the baseline (the measured phase before any fault).
+    """
     phases = session.scenario.phases
-    # If the load ends with the baseline, the later key "baseline_end" wins.
+    # Labels for the samples at phase boundaries. If the load and the baseline phase end
+    # at the same time, "baseline_end" overwrites "load_end".
     marks = {
         phases.load_s: "load_end",
         phases.warmup_s: "baseline_start",
@@ -322,8 +338,9 @@ async def _meter(session: Session, control: Control) -> None:
 
 
 async def idle_cores(control: Control, seconds: float) -> float | None:
-    """Measure the cores that all components use without load; None if the supervisor
-    does not respond."""
+    """Measure how many CPU cores the whole target uses without load. Return None if the
+    target's process supervisor does not respond.
+    """
     try:
         before, began = await _cpu_s(control), monotonic()
         await asyncio.sleep(seconds)
@@ -335,10 +352,11 @@ async def idle_cores(control: Control, seconds: float) -> float | None:
 async def shelf_cpu_ms(
     adapter: Adapter, control: Control, plan: Sequence[Visit], idle: float | None = None
 ) -> float | None:
-    """Measure the CPU milliseconds of one catalogue read, above the `idle` cores.
+    """Measure the CPU milliseconds of one catalogue read, excluding idle CPU use.
 
-    Both backends return every design with its price and stock, fetched as their
-    storefronts fetch it. Returns None if the plan has no such read, or if one fails.
+    `idle` is the number of cores that the target uses without load. A catalogue read
+    fetches every candle design with its price and stock, as the storefront does.
+    Returns None if `plan` contains no catalogue read, or if a read fails.
     """
     found = [
         Operation(session, position, step, None, attempt=1)
@@ -366,7 +384,9 @@ async def shelf_cpu_ms(
 
 
 async def _look(adapter: Adapter, operation: Operation, until: float) -> int:
-    """Repeat a catalogue read until `until`. Return the count, or 0 if one failed."""
+    """Read the catalogue repeatedly until the monotonic time `until`. Return the number
+    of reads, or 0 if one failed.
+    """
     count = 0
     while monotonic() < until:
         if (await adapter.perform(operation)).outcome is not Outcome.OK:
@@ -383,12 +403,12 @@ async def _cpu_s(control: Control) -> float:
 
 
 class FaultSchedule:
-    """The injector of a scenario's faults at their scheduled times.
+    """Injects a scenario's faults at their scheduled times.
 
-    Each step is recorded as an event: asked, done, dead and running. A component that
-    the scenario does not restart stays down until `mend`, which records `mended`.
-    Faults that could not be injected are recorded too, so that they are never mistaken
-    for faults that the target survived.
+    Each stage of a fault is recorded as an event: "asked", "done", "dead" and
+    "running". A component that the scenario does not restart stays down until `mend` is
+    called, which records the event "mended". Faults that could not be injected are
+    recorded too, so that they are never mistaken for faults that the target survived.
     """
 
     def __init__(self, session: Session) -> None:
@@ -403,8 +423,8 @@ class FaultSchedule:
         async with asyncio.TaskGroup() as group:
             for number, fault in enumerate(faults):
                 for turn, at_s in enumerate(fault_moments(fault, f"{seed}/{number}")):
-                    # A repeated fault picks its components at random; a single one hits
-                    # the first.
+                    # A repeated fault picks a random matching component each time. A
+                    # fault that happens once picks the first matching component.
                     draw = (
                         Random(f"{seed}/{number}/{turn}") if fault.times > 1 else None
                     )
@@ -413,8 +433,9 @@ class FaultSchedule:
                     )
 
     async def mend(self) -> None:
-        """After the load, undo open-ended faults, restart killed components and wait
-        for them, because the audit queries every replica.
+        """Undo the faults that are still active after the load, and wait until killed
+        components have restarted. The final check of the orders needs every replica to
+        be running.
         """
         self._is_over.set()
         if not self._dead or self._control is None:
@@ -423,7 +444,9 @@ class FaultSchedule:
             try:
                 await self._control.restart(name)
             except ControlError:
-                continue  # a restart may outlast the request; its state is polled below
+                # The restart may succeed even if the request times out; the loop below
+                # checks.
+                continue
         waiting = dict(self._dead)
         deadline_ns = self._clock.now_ns() + int(RUNNING_TIMEOUT_S * NS_PER_S)
         while waiting and self._clock.now_ns() < deadline_ns:
@@ -492,8 +515,10 @@ class FaultSchedule:
         self._event("mended" if fault.duration_s is None else "running", name, fault)
 
     async def _find(self, roles: Sequence[str], draw: Random | None) -> tuple[str, str]:
-        """Return the component to hit and its matching role, skipping dead components.
-        This is resolved at injection time, because roles such as "primary" move.
+        """Return the name and role of a live component that has one of `roles`.
+
+        Call this at injection time, because a role such as "primary" can move to
+        another component.
         """
         alive = [
             c for c in self._session.descriptor.components if c.name not in self._dead
@@ -512,7 +537,7 @@ class FaultSchedule:
         return "", ""
 
     async def _watch(self, control: Control, name: str, fault: Fault) -> None:
-        """Record when a killed component is seen to be dead and to run again."""
+        """Record an event when a killed component stops, and when it runs again."""
         stays = fault.duration_s is None
         watched_s = DEAD_TIMEOUT_S if stays else RECOVERY_WATCH_S
         deadline_ns = self._clock.now_ns() + int(watched_s * NS_PER_S)
@@ -527,7 +552,8 @@ class FaultSchedule:
                 self._event("dead", name, fault, exit=state.exit)
             if seen_dead and stays:
                 return
-            # A restart between two polls shows only in its restart count.
+            # If the component died and restarted between two polls, only its restart
+            # count has changed.
             if state.state == "running" and (seen_dead or state.restarts > restarts):
                 self._event("running", name, fault, restarts=state.restarts)
                 return
@@ -538,7 +564,8 @@ class FaultSchedule:
         try:
             return await control.components()
         except ControlError:
-            return []  # the supervisor is busy; the caller polls again
+            # The process supervisor did not answer; the caller will poll again.
+            return []
 
     def _event(self, event: str, component: str, fault: Fault, **facts: object) -> None:
         self._session.event(event, component, fault=fault.kind, **facts)
@@ -548,11 +575,12 @@ class FaultSchedule:
 
 
 async def give_past(running: Running, scenario: Scenario, progress: Progress) -> None:
-    """Preload a fresh target with `past_orders` orders through its own interface,
-    because real shops are not empty. Raises BenchError if it refuses them.
+    """Fill a fresh target with `scenario.past_orders` orders, because real shops are
+    not empty. The orders go through the normal API; raises BenchError if they are
+    refused.
 
-    A database is then vacuumed and checkpointed, so that the measurement includes the
-    full-page writes that follow every checkpoint in a long-running shop.
+    A PostgreSQL database is then vacuumed and checkpointed. The measurement therefore
+    includes the full-page writes that follow every checkpoint in a long-running shop.
     """
     orders = scenario.past_orders
     progress(f"preloading {orders} orders")
@@ -572,7 +600,8 @@ async def give_past(running: Running, scenario: Scenario, progress: Progress) ->
 
 
 def _visits(orders: int, designs: int) -> list[Visit]:
-    name = secrets.token_hex(8)  # makes the order references unique
+    # A random prefix makes the orders' idempotency keys unique.
+    name = secrets.token_hex(8)
     return [
         Visit(
             number, 0.0, number % PAST_BUYERS, "past", (_step(name, number, designs),)
