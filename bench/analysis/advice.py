@@ -1,24 +1,25 @@
-"""Decides which target a report recommends. The functions are pure.
+"""Decides which of the measured targets a report recommends. The functions are pure.
 
     advise(standings) -> Advice(case, trusting, shared, untold)
 
 The criteria apply in this order, whatever the order of the arguments:
 
-1. SLO. A target is never recommended if it was not measured validly, lost or altered an
-   order, or missed the SLO before any fault.
-2. Trust. Only the reader knows whether one operator can be trusted. If so, all
-   remaining targets are compared; if not, only chains that tolerate a Byzantine
-   validator. Among those, chains whose clients verify responses come first.
-3. Failure tolerance. After a permanent failure, serving on ranks above losing buyers,
-   which ranks above staying down. A chain beats a centralized shop only if that stays
-   down, because faster failover does not need a chain. If the winner's failures occur
-   only in invalid trials, there is no recommendation.
+1. SLO. A target is never recommended if it has no valid measurement, lost or altered
+   an order, or missed the SLO before any fault.
+2. Trust. Only the reader knows whether a single operator can be trusted, so both cases
+   are decided. With a trusted operator, all remaining targets are compared. Without
+   one, only chains that tolerate a Byzantine validator qualify, and chains whose
+   clients verify responses come first.
+3. Failure tolerance. After a component fails permanently, it is best to keep serving,
+   worse to lose some buyers, and worst to stay down. A chain beats a centralized shop
+   here only if the centralized shop stays down, because faster failover does not need
+   a chain. If faults hit the winner only in invalid trials, nothing is recommended.
 4. Median order latency.
 5. CPU time per order.
 
-Each step eliminates only targets that are shown to be worse than another. If several
-remain, the run cannot distinguish them, and the decision says so. If they include a
-chain that looks no slower and no more expensive, that chain is recommended.
+Each step eliminates only targets that are shown to be worse than another target. If
+several targets remain, the result says that the run cannot distinguish them. If one of
+them is a chain that looks no slower and no more expensive, that chain is recommended.
 """
 
 from collections.abc import Callable, Sequence
@@ -34,10 +35,11 @@ from chandlery.bench.results.descriptor import PLACE, Descriptor
 from chandlery.bench.workload.scenario import loads_of
 
 CLEAR_RATIO_MIN = 2.0
-"""Minimum ratio that counts as a difference when there are too few trials for a
-confidence interval.
+"""When there are too few trials for a confidence interval, two medians count as
+different only if one is at least this many times the other.
 """
-# A chain within this ratio of the others is recommended regardless of trust.
+# A chain counts as more expensive than another target only if its median latency or CPU
+# time is more than this many times the other target's.
 NOTICED = 1.1
 
 
@@ -63,8 +65,10 @@ class Death(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """One target's results as input to the decision; None means unknown. `waits_ms`
-    (order latency) and `cpu_ms` hold one value per trial at the first load.
+    """One target's results, as input to the recommendation. None means unknown.
+
+    `waits_ms` (median order latency) and `cpu_ms` (CPU time per order) hold one value
+    for each trial at the scenario's first load level.
     """
 
     name: str
@@ -76,7 +80,7 @@ class Standing:
     waits_ms: tuple[float, ...] = ()
     cpu_ms: tuple[float, ...] = ()
     is_death_invalid: bool = False
-    """Whether faults were injected only in invalid trials."""
+    """Whether every trial that injected a fault into this target was invalid."""
 
 
 class Case(Enum):
@@ -111,8 +115,10 @@ class Choice:
 
 @dataclass(frozen=True, slots=True)
 class Advice:
-    """The decision. `trusting` is the choice with one trusted operator, and `shared`
-    the choice without one. `untold` lists the targets that lack valid measurements.
+    """The recommendation of a report.
+
+    `trusting` is the best choice if a single operator can be trusted, and `shared` is
+    the best choice if not. `untold` lists the targets that lack valid measurements.
     """
 
     case: Case
@@ -122,7 +128,9 @@ class Advice:
 
 
 def advise(standings: Sequence[Standing], margin: float = 1.1) -> Advice:
-    """Choose among the targets. Results within the ratio `margin` are equivalent."""
+    """Decide which target to recommend. Two results count as equivalent if they differ
+    by no more than the factor `margin`.
+    """
     fit = [one for one in standings if one.unfit is None]
     trusting = _choose(fit, margin, (Criterion.DEATH, Criterion.WAIT, Criterion.COST))
     shared = _choose([one for one in fit if one.survives_a_liar], margin, [*Criterion])
@@ -145,8 +153,10 @@ def advise(standings: Sequence[Standing], margin: float = 1.1) -> Advice:
 
 
 def _looks_dearer(one: Standing, other: Standing) -> bool:
-    """Return whether `one` has a higher median latency or CPU time, even if that is not
-    significant, so that a short run does not recommend a costlier chain.
+    """Return whether `one` has a higher median latency or CPU time than `other`.
+
+    The difference need not be statistically significant. Otherwise a run with few
+    trials could recommend a chain that is in fact more expensive.
     """
     pairs = ((one.waits_ms, other.waits_ms), (one.cpu_ms, other.cpu_ms))
     return any(
@@ -156,7 +166,11 @@ def _looks_dearer(one: Standing, other: Standing) -> bool:
 
 
 def _untold(standings: Sequence[Standing]) -> tuple[str, ...]:
-    """Return the unmeasured targets of each backend that has no qualifying target."""
+    """Return the targets whose missing measurements prevent a recommendation.
+
+    An unmeasured chain is included only if no other chain can be recommended. The same
+    rule applies to centralized shops.
+    """
     found: list[str] = []
     for is_chain in (False, True):
         world = [one for one in standings if one.is_chain is is_chain]
@@ -184,12 +198,14 @@ def _dies_better(one: Standing, other: Standing, _: float) -> bool:
     if one.death is None or other.death is None:
         return False
     if one.survives_a_liar is not other.survives_a_liar and other.death < Death.CLOSED:
-        return False  # failover time depends only on the configured timeouts
+        # Between a chain and a centralized shop, only staying down counts as worse. A
+        # slower failover just reflects longer configured timeouts.
+        return False
     return one.death < other.death
 
 
 def is_less(ours: Sequence[float], theirs: Sequence[float], margin: float) -> bool:
-    """Return whether the trials show that the first series is lower."""
+    """Return whether the per-trial values `ours` are clearly lower than `theirs`."""
     if not ours or not theirs:
         return False
     if min(len(ours), len(theirs)) >= TRIALS_MIN:
@@ -205,13 +221,14 @@ BETTER: dict[Criterion, Callable[[Standing, Standing, float], bool]] = {
 }
 
 
-# Each target's standing. Only valid trials count, except that a lost or altered order
-# disqualifies a target even in an invalid trial.
-PROVEN = "proof"  # a trial's `reads` value when clients verify responses
+# Summarizing each target for the recommendation. Only valid trials count, except that a
+# lost or altered order disqualifies a target even in an invalid trial.
+# A trial's `reads` field has this value if its clients verified the nodes' responses.
+PROVEN = "proof"
 
 
 def standing_of(result: RunResult, target: TargetResult) -> Standing:
-    """Summarize one target's results for the decision."""
+    """Summarize one target's results as input to `advise`."""
     descriptor = target.descriptor
     trials = target.at(result.load_names[0])
     hit = [t for t in target.with_faults if any(f.not_run is None for f in t.faults)]
@@ -229,7 +246,9 @@ def standing_of(result: RunResult, target: TargetResult) -> Standing:
 
 
 def is_chain(result: RunResult, target: TargetResult) -> bool:
-    """Return whether a target is a chain, even if it never ran."""
+    """Return whether a target is a blockchain. For a target that never started, the
+    answer is derived from its name.
+    """
     if target.descriptor is not None:
         return target.descriptor.world == "chain"
     texts = result.manifest.get("target_texts", result.manifest["targets"])
@@ -276,8 +295,10 @@ def objective_held(trials: Sequence[TrialResult]) -> bool | None:
 
 
 def fixed_loads(result: RunResult) -> list[str]:
-    """Return the loads that are the same for every target. Loads relative to a target's
-    maximum throughput saturate it on purpose, so the SLO does not apply.
+    """Return the names of the loads that offer every target the same rate.
+
+    The SLO is judged only at these loads. The other loads are a fraction of each
+    target's maximum throughput, and saturate the target on purpose.
     """
     loads = loads_of(result.scenario)
     fixed = [load.name for load in loads if load.of_knee is None]
@@ -285,7 +306,7 @@ def fixed_loads(result: RunResult) -> list[str]:
 
 
 def at_fixed_loads(result: RunResult, target: TargetResult) -> list[TrialResult]:
-    """Return the valid trials by which the SLO is judged."""
+    """Return a target's valid trials at the loads that have a fixed rate."""
     return [trial for name in fixed_loads(result) for trial in target.at(name)]
 
 
@@ -303,11 +324,12 @@ def death_of(result: RunResult, target: TargetResult) -> Death | None:
 
 
 def _harm(fault: FaultTimeline, is_only: bool, allowed: float) -> Death:
-    """Classify the effect of one fault.
+    """Classify the effect of one fault on customers.
 
-    If the only component of its role was killed and nothing was served until the
-    scenario restarted it, the shop counts as closed, because a permanent failure would
-    have closed it. This does not apply to a crash, after which restarts are automatic.
+    Suppose that the only component of a role was killed, and nothing was served until
+    the scenario restarted it. The shop then counts as closed, because a permanent
+    failure would have kept it closed. This rule does not apply to a "crash" fault,
+    where the process restarts automatically.
     """
     recovery = fault.recovery
     back_s = None if recovery is None else recovery.availability_rto_s
@@ -335,7 +357,7 @@ def who_left(fault: FaultTimeline) -> tuple[int, int]:
 def _is_only(
     result: RunResult, descriptor: Descriptor | None, fault: FaultTimeline
 ) -> bool:
-    """Return whether a fault hit all of the target's components of some role."""
+    """Return whether a fault hit every component of some role, leaving no backup."""
     if descriptor is None:
         return False
     if fault.role == PLACE:

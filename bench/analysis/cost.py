@@ -1,17 +1,17 @@
 """Computes the resource demand, throughput bounds and price of an order.
 
-Each target is measured under load and idle (running without customers). A chain makes
-blocks and a cluster renews its lease even if nobody buys; this idle cost is paid by the
-hour. A component's service demand D is the CPU time that each order adds:
+Each target is measured under load and idle (running without customers). Idle targets
+still use resources: a chain makes blocks, and a database cluster renews its leader
+lease. A component's service demand D is the CPU time that each order adds:
 
     D = (CPU seconds under load - CPU seconds idle over the same time) / orders
 
-The resources used by all operations, including reads, are charged to the orders.
+The resources used by all operations, including reads, are attributed to the orders.
 
-If each component had its own machine with `cores` cores, throughput could not exceed
-the minimum over components of (cores - r) / D, where r is the component's idle CPU
-seconds per second. On one shared machine, the sums of r and D apply. This is a
-projected upper bound that ignores queueing, contention, disk and network.
+Let r be a component's idle CPU seconds per second. On a machine of its own with `cores`
+cores, the component can serve at most (cores - r) / D orders per second. The lowest
+such value bounds the target's throughput. If all components share one machine, the sums
+of r and D apply. These upper bounds ignore queueing, contention, disk and network.
 
 Prices come from a list that users can edit, which is stored in the run's `cost.json`.
 
@@ -51,7 +51,9 @@ TEXT_BYTES_MAX = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """A price list in `currency`. `machine_hour` maps roles or "default" to prices."""
+    """A price list in `currency`. `machine_hour` gives the hourly price of a machine
+    for each component role; the key "default" covers all other roles.
+    """
 
     currency: str
     machine_hour: dict[str, float]
@@ -79,8 +81,8 @@ class _Machine:
 
 
 def load_prices(path: Path | None) -> Prices:
-    """Read a price list, by default the shipped example. Raises BenchError for a wrong
-    field, or for an unknown role, whose price would never apply.
+    """Read a price list, by default the shipped example. Raises BenchError if a field
+    is invalid or if a price is given for an unknown component role.
     """
     path = path or SHIPPED
     with reading():
@@ -96,7 +98,9 @@ def load_prices(path: Path | None) -> Prices:
 
 
 def parse_prices(text: str, where: str) -> Prices:
-    """Parse a price list. Roles are not checked, as stored lists may name old ones."""
+    """Parse a price list. Role names are not checked, because a list stored with an old
+    run may use roles that no longer exist.
+    """
     with reading():
         fields = Fields(parse_toml(text, where), where)
     fields.expect(("currency", "machine_hour", "used", "machine"))
@@ -131,7 +135,7 @@ class Usage:
     fsyncs: float | None
 
     def cpu_per_order(self, orders: int, units: int = 1) -> float:
-        """Return the CPU time per order, in a unit of 1/`units` seconds."""
+        """Return the CPU seconds per order multiplied by `units` (1000 gives ms)."""
         return self.cpu_s * units / orders
 
     def scaled(self, seconds: float) -> "Usage":
@@ -167,8 +171,10 @@ def used(first: Mapping[str, Any], last: Mapping[str, Any]) -> dict[str, Usage]:
 
 @dataclass(frozen=True, slots=True)
 class ComponentDemand:
-    """One component's total use per order at the measured load, the CPU seconds that
-    each order adds (`demand_s`), and its idle use in cores (`rest_cpu_share`).
+    """One component's resource use per order at the measured load.
+
+    The `*_per_order` fields include idle use. `demand_s` is the CPU seconds that each
+    order adds to idle use. `rest_cpu_share` is the idle CPU use in cores.
     """
 
     name: str
@@ -183,7 +189,7 @@ class ComponentDemand:
 
 @dataclass(frozen=True, slots=True)
 class Demand:
-    """The demand of all components of a target, measured over `orders` orders."""
+    """The resource use of all components of a target, over `orders` orders."""
 
     seconds: float
     orders: int
@@ -191,11 +197,13 @@ class Demand:
 
     @property
     def orders_per_s(self) -> float:
-        """Final orders per second during the measurement."""
+        """The number of orders completed per second during the measurement."""
         return self.orders / self.seconds
 
     def total(self, figure: str) -> float | None:
-        """Sum a field over all components, or return None if any did not measure it."""
+        """Sum the field named `figure` over all components. Return None if it was not
+        measured for one of them.
+        """
         values = [getattr(component, figure) for component in self.components]
         return None if any(value is None for value in values) else sum(values)
 
@@ -203,7 +211,9 @@ class Demand:
 def demand_of(
     loaded: Mapping[str, Usage], rest: Mapping[str, Usage], orders: int
 ) -> Demand | None:
-    """Return each component's demand, or None if no order became final."""
+    """Compute each component's resource use per order from its use under load and when
+    idle (`rest`). Return None if no order was completed.
+    """
     if not orders or not loaded:
         return None
     found = []
@@ -217,8 +227,8 @@ def demand_of(
                 usage.written_bytes / orders,
                 None if usage.sent_bytes is None else usage.sent_bytes / orders,
                 None if usage.fsyncs is None else usage.fsyncs / orders,
-                # Noise can make the difference negative for a component that orders do
-                # not use.
+                # For a component that orders do not use, noise can make CPU time under
+                # load lower than idle CPU time.
                 max(0.0, usage.cpu_s - idle.cpu_s) / orders,
                 idle.cpu_s / usage.seconds,
             )
@@ -256,11 +266,12 @@ def bound_together(demand: Demand, cores: int) -> float | None:
 
 @dataclass(frozen=True, slots=True)
 class Price:
-    """The prices of an order, in the price list's currency.
+    """The cost of one order, in the price list's currency.
 
-    `used` prices the resources consumed, except the unmeasured ones named in `without`.
-    `by_day` maps orders per day to the price with machines rented by the hour, or to
-    None if one machine per component could not serve that many.
+    `used` is the cost of the resources consumed. `without` names the resources that
+    were not measured and are missing from `used`. `by_day` maps a number of orders per
+    day to the cost per order on machines rented by the hour. Its value is None if one
+    machine per component could not serve that many orders.
     """
 
     machines_per_hour: float
@@ -304,8 +315,9 @@ SCHEMA = 1
 
 @dataclass(frozen=True, slots=True)
 class CostResult:
-    """One target's costs. `missing`: why there are none; `not_measured`: counters that
-    could not be read here, with the reason."""
+    """One target's cost measurement. If the measurement failed, `missing` is the
+    reason. `not_measured` maps each counter that could not be read to the reason.
+    """
 
     target: str
     missing: str | None = None
@@ -384,8 +396,8 @@ def blocks_of_run(run_folder: Path) -> list[Block]:
 
 
 def price_blocks(run_folder: Path) -> list[Block]:
-    """Return a table of each target's price for 1,000 orders, by use and by machine
-    hours, or no blocks if costs were not measured.
+    """Return a report table with each target's cost of 1,000 orders, both by resources
+    consumed and by machine hours. Return [] if costs were not measured.
     """
     results, prices = _read(run_folder)
     if prices is None:

@@ -1,8 +1,10 @@
-"""The outage that each fault caused, and which faults of different targets correspond.
+"""Computes the outage that each fault caused, and matches faults across targets.
 
-The outage (RTO) is the longest period in which buyers were blocked, as `faults` defines
-it. It normally runs from the injection until the last blocked buyer is done. A stall
-shorter than the latency SLO is no outage, and shows as the slowest order instead.
+The outage (recovery time, RTO) is the longest period in which buyers were blocked. A
+buyer is blocked if the order fails or misses the latency SLO; see the `faults` module.
+An outage normally lasts from the injection of the fault until the last blocked buyer is
+done. A stall shorter than the latency SLO is not an outage, and is reported as the
+latency of the slowest order instead.
 """
 
 from collections import Counter
@@ -22,7 +24,9 @@ TIMERS = {
     "validator": ("round timer",),
     PLACE: ("lease", "round timer"),
 }
-"""The descriptor's timers that detect a failure, by the failed component's role."""
+"""The names of the timeouts that detect a component's failure, by the component's role.
+The names match those in the target's descriptor.json.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,14 +39,15 @@ class Outage:
     impact: CustomerImpact
     observed_s: float
     seconds: float | None
-    """The outage's length, or None if the target did not recover within `observed_s`.
+    """The outage's length in seconds, or None if the target did not recover within
+    `observed_s`.
     """
     start_s: float
     """Seconds from the injection to the start of the outage."""
 
     @property
     def is_only_slow(self) -> bool:
-        """True if the target did not recover, yet completed every order."""
+        """True if orders were still too slow at the end, but none of them failed."""
         return self.seconds is None and not self.impact.left
 
     @property
@@ -71,9 +76,11 @@ def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
         end_s = min(later, default=trial.load_s)
         until_s = impact.blocked_to_s or impact.at_s
         from_s, to_s = impact.disruption_s or (impact.at_s, until_s)
-        # A short delay at the very end is not a failure to recover.
+        # If buyers were delayed only briefly at the very end of the observation, do not
+        # conclude that the target never recovered.
         is_lasting = from_s == impact.at_s or end_s - from_s >= RECOVERED_S
-        # Requests that fail immediately leave nobody waiting at the end.
+        # A target that rejects requests immediately keeps nobody waiting, so also check
+        # whether the last orders failed.
         still_fails = not later and fault.sells_again is False and impact.left > 0
         is_down = still_fails or (impact.blocked > 0 and to_s >= end_s and is_lasting)
         seconds = None if is_down else max(0.0, to_s - from_s)
@@ -84,8 +91,9 @@ def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
 
 @dataclass(frozen=True, slots=True)
 class Experiment:
-    """The same fault on every target that got it. `number` counts the faults of one
-    kind within a trial from 1."""
+    """One fault of the scenario, with its outages on all targets that received it.
+    `number` is its position, from 1, among a trial's faults of the same kind.
+    """
 
     load_name: str
     kind: str
@@ -103,8 +111,11 @@ class Experiment:
 
 
 def experiments_of(result: RunResult) -> list[Experiment]:
-    """Return the run's experiments in the scenario's order, but crashes last: a process
-    that is restarted says less about an architecture than a lost node."""
+    """Group the run's outages by fault, in the scenario's order.
+
+    "crash" faults come last, because an automatically restarted process says less about
+    an architecture than a lost machine does.
+    """
     found: dict[tuple[str, str, int], Experiment] = {}
     for target in result.measured:
         for trial in target.with_faults:

@@ -1,12 +1,14 @@
-"""The course of each fault, and its effect on the clients who came to buy.
+"""Computes the timeline of each fault, and its effect on clients who came to buy.
 
     for fault in fault_timelines(raw, scenario, baseline):
         fault.dead_s, fault.recovery, fault.impact.blocked, fault.impact.left
 
 A fault is observed from its injection until the next fault or the end of the load.
-A buyer is a session that intends to order, even if it fails at the catalogue. A buyer
-is blocked if it gets no order, or if a step up to the order misses the SLO. Each buyer
-counts once, for the last fault before its wait ended or exceeded the SLO.
+
+A buyer is a client session that intends to order, even if it already fails to read the
+catalogue. A buyer is blocked if it gets no order, or if any step up to and including
+the order misses the SLO. Each buyer is attributed to one fault: the last fault injected
+before the buyer's wait ended or exceeded the SLO.
 """
 
 import dataclasses
@@ -33,18 +35,24 @@ from chandlery.bench.workload.scenario import Objective, Scenario
 
 ORDER = "place_order"
 RECOVERED_S = 5.0
-"""A disruption is over when no buyer has been blocked for this many seconds."""
-LAST_REQUESTS = 10  # the final order requests that decide `sells_again`
+"""A disruption is over once no buyer has failed or missed the SLO for this many
+seconds.
+"""
+# A target counts as selling again if any of this many most recent order requests
+# succeeded.
+LAST_REQUESTS = 10
 
 
 @dataclass(frozen=True, slots=True)
 class CustomerImpact:
     """The effect of one fault on buyers, until the next fault or the end of the load.
 
-    `at_s` is the injection time since the start of the load. `blocked_s` is the total
-    time in which at least one buyer was blocked, and `blocked_to_s` is when the last
-    one was done. Latencies run from an order's intended start to its acknowledgement,
-    or, for buyers who left, until they gave up. A field is None if no buyer qualifies.
+    A buyer is blocked if the purchase fails or misses the SLO. `at_s` is the injection
+    time, in seconds since the start of the load. `blocked_s` is the total time in which
+    at least one buyer was blocked. `blocked_to_s` is when the last blocked buyer was
+    done. Latencies run from an order's scheduled start to its acknowledgement, or to
+    the moment when the buyer gave up. An optional field is None if there is no buyer to
+    compute it from.
     """
 
     at_s: float
@@ -67,8 +75,8 @@ class CustomerImpact:
 
 @dataclass(frozen=True, slots=True)
 class _Buyer:
-    """One buyer's decisive wait: for the order, or for an earlier step that failed or
-    took longer.
+    """The time span of one buyer's order. If an earlier step of the session failed or
+    took longer than the order, the span of that step is used instead.
     """
 
     began_ns: int
@@ -79,7 +87,9 @@ class _Buyer:
 def customer_impacts(
     records: Sequence[Record], scenario: Scenario, deaths_s: Sequence[float]
 ) -> list[CustomerImpact]:
-    """Return the impact of each fault time in `deaths_s`, in chronological order."""
+    """Return the effect of each fault on buyers, in chronological order. `deaths_s`
+    holds the injection times of the faults.
+    """
     deaths_ns = sorted(int(at_s * NS_PER_S) for at_s in deaths_s)
     limit_ns = int(scenario.objective.order_latency_ms * NS_PER_MS)
     hit: list[list[_Buyer]] = [[] for _ in deaths_ns]
@@ -95,10 +105,11 @@ def customer_impacts(
 
 
 def _buyers(records: Sequence[Record], scenario: Scenario) -> list[_Buyer]:
-    """Return the decisive wait of every session that intended to order."""
+    """Return one `_Buyer` for every client session that intended to order."""
     buying = {kind.name for kind in scenario.sessions if ORDER in kind.steps}
     found = []
-    delayed: dict[int, Record] = {}  # by session: a late step before the order
+    # Operations that came before the order and missed the SLO, by session number.
+    delayed: dict[int, Record] = {}
     for record in records:
         if record.is_cut_short:
             continue
@@ -149,8 +160,12 @@ def _impact(
 
 
 def _longest_disruption(at_ns: int, blocked: Sequence[_Buyer]) -> tuple[float, float]:
-    """Join waits less than RECOVERED_S apart, so that one slow order long after the
-    recovery does not extend the outage. The first span starts at the fault."""
+    """Return the start and end, in seconds, of the longest period with blocked buyers.
+
+    Waits are merged into one period only if they are less than RECOVERED_S apart. One
+    slow order long after the recovery therefore does not extend the outage. The first
+    period starts at the fault.
+    """
     spans = [(at_ns, at_ns)]
     for buyer in sorted(blocked, key=lambda buyer: buyer.began_ns):
         start_ns, end_ns = spans[-1]
@@ -163,7 +178,7 @@ def _longest_disruption(at_ns: int, blocked: Sequence[_Buyer]) -> tuple[float, f
 
 
 def _covered_ns(from_ns: int, waits: Sequence[_Buyer]) -> int:
-    """Return the length of the union of the waits, counted from `from_ns`."""
+    """Return the total nanoseconds after `from_ns` in which any buyer waited."""
     covered_ns, reached_ns = 0, from_ns
     for wait in sorted(waits, key=lambda wait: wait.began_ns):
         begun_ns = max(wait.began_ns, reached_ns)
@@ -175,8 +190,12 @@ def _covered_ns(from_ns: int, waits: Sequence[_Buyer]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class FaultTimeline:
-    """One fault. Times are seconds since the start of the load, None if not observed.
-    `not_run` says why it was not injected; then nothing may be concluded from it."""
+    """The timeline of one fault.
+
+    Times are seconds since the start of the load, or None if the event was not
+    observed. If the fault could not be injected, `not_run` is the reason, and the other
+    fields say nothing about the target's fault tolerance.
+    """
 
     kind: str
     component: str
@@ -199,10 +218,10 @@ class FaultTimeline:
     """The fault's effect on buyers, or None if it was not injected."""
     sells_again: bool | None = None
     """Whether any of the last order requests succeeded. Catalogue reads are ignored,
-    because standbys and nodes without a quorum still serve them.
+    because they can succeed on a standby database or on a chain without a quorum.
     """
     orders_lost: int | None = None
-    """Acknowledged orders that this fault lost; None if that is not known."""
+    """Number of acknowledged orders lost through this fault, or None if unknown."""
 
 
 def fault_timelines(
@@ -228,7 +247,8 @@ def fault_timelines(
     found = [_course(raw, scenario, baseline, c, moments_s) for c in courses]
     impacts = customer_impacts(raw.records, scenario, moments_s)
     by_moment = dict(zip(moments_s, impacts, strict=True))
-    # A lost order is charged to the first fault after it was sent, or else to the last.
+    # Attribute each lost order to the first fault after the order was sent. If no fault
+    # followed, attribute it to the last fault.
     losses = Counter(
         moments_s[min(bisect_left(moments_s, r.sent_ns / 1e9), len(moments_s) - 1)]
         for r in (raw.records if lost and moments_s else ())
@@ -265,7 +285,8 @@ def _course(
     next_s = min((at_s for at_s in moments_s if at_s > start_s), default=math.inf)
     end_s = min(next_s, scenario.phases.load_s)
     touched = _after(raw.records, start_s)
-    # Operations still in progress at the next fault are charged to that fault.
+    # Leave out operations that were still in progress when the next fault began; they
+    # count towards the next fault.
     after = [record for record in touched if record.final_ns < next_s * 1e9]
     requests = [
         sample

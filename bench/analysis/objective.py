@@ -1,17 +1,18 @@
 """Judges whether a load met the SLO, and groups failed operations by reason.
 
-Two rules apply, both to orders and to whole sessions:
+Two rules apply, both to orders and to whole client sessions:
 
-- At least `success_share` succeeded. An order succeeds if it is acknowledged, and a
-  session if every step does.
-- The latency at `order_quantile` is within the limit. For a session, its slowest step
-  counts.
+- At least the fraction `success_share` succeeded. An order succeeds if it is
+  acknowledged, and a session succeeds if every step does.
+- The latency at `order_quantile` is within the limit. For a session, the latency of its
+  slowest step counts.
 
-Sessions count because a stalled shop keeps its customers at the catalogue, so the few
-orders that do happen look fast.
+Orders alone would mislead: in a stalled shop most customers never get past the
+catalogue, and the few orders that are placed look fast.
 
-Operations that the load generator spoiled (no file descriptors, no free ports, a stall)
-are ignored. If that is most of them, there is no verdict.
+Operations are ignored if the load generator itself affected them, because it stalled or
+ran out of file descriptors or ports. If most operations are ignored, there is no
+verdict.
 """
 
 import errno
@@ -37,7 +38,7 @@ OWN_ERRORS = {
         errno.ENOMEM,
     )
 }
-"""Error texts which show that the generator's machine could not open a connection."""
+"""Error texts that mean the load generator's own machine ran out of resources."""
 WORDS = (
     (r"^timeout$", "timed out"),
     (r"connect call failed|connection refused|notconnected", "connection refused"),
@@ -52,8 +53,9 @@ NO_REASON = "no reason given"
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """The number of failures of one operation for one reason, before any fault
-    (`quiet`) and from the first fault on (`broken`).
+    """The number of times that one kind of operation failed for one reason. `quiet`
+    counts the failures before the first injected fault, and `broken` counts the later
+    ones.
     """
 
     operation: str
@@ -96,18 +98,22 @@ def reason_of(record: Record) -> str:
     for pattern, words in WORDS:
         if found := re.search(pattern, error, re.IGNORECASE):
             return found.expand(words)
-    # Mask amounts and addresses, or every refusal would be a distinct reason.
+    # Mask amounts and addresses, so that similar error messages are counted together.
     text = re.sub(r"0x[0-9a-f]+|\d{2,}", "…", error.replace("_", " "), flags=re.I)
     return text[:REASON_MAX].strip() or NO_REASON
 
 
 def is_own(record: Record) -> bool:
-    """Return whether an operation failed because the generator could not send it."""
+    """Return whether an operation failed because the load generator ran out of
+    resources, such as file descriptors.
+    """
     return record.outcome != "ok" and _own_error(_last_error(record)) is not None
 
 
 def was_unsent(record: Record) -> bool:
-    """True if the generator could not send one of the operation's requests."""
+    """True if the load generator lacked the resources to send one of the operation's
+    requests.
+    """
     return any(a.error and _own_error(a.error) for a in record.attempts)
 
 
@@ -121,16 +127,18 @@ def _own_error(error: str) -> str | None:
 
 
 PAUSE_SHARE = 0.1
-"""Generator stalls of at least this fraction of the latency limit could decide the
-verdict, so the operations that overlap them are ignored.
+"""A stall of the load generator matters if it lasts at least this fraction of the SLO's
+latency limit. Operations that overlap such a stall are not judged against the SLO.
 """
-JUDGED_SHARE_MIN = 0.5  # minimum fraction of usable operations for a verdict
+# The SLO is judged only if at least this fraction of the operations was unaffected by
+# problems of the load generator.
+JUDGED_SHARE_MIN = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """The number of orders or sessions, how many succeeded, and their latency at the
-    SLO's quantile, which is None if all were refused.
+    """Totals for a set of orders or sessions: their number, how many succeeded, and
+    their latency at the SLO's quantile. The latency is None if all were refused.
     """
 
     count: int
@@ -139,7 +147,7 @@ class Served:
 
     @property
     def share(self) -> float:
-        """The fraction that succeeded."""
+        """The fraction of the orders or sessions that succeeded."""
         return self.ok / self.count if self.count else 0.0
 
 
@@ -158,8 +166,8 @@ class Judgement:
 def judge(
     objective: Objective, records: Sequence[Record], lag: Sequence[Mapping[str, Any]]
 ) -> Judgement:
-    """Judge the operations of a phase without faults against the SLO. `lag` holds the
-    generator's per-second lag samples.
+    """Judge the operations of a fault-free phase against the SLO. `lag` holds the load
+    generator's per-second samples of its own scheduling delay.
     """
     pauses = pauses_of(lag, PAUSE_SHARE * objective.order_latency_ms)
     clean = chosen(records, lambda r: not is_own(r) and not _is_under(pauses, r))
@@ -185,8 +193,10 @@ def judge(
 def pauses_of(
     lag: Sequence[Mapping[str, Any]], pause_ms: float
 ) -> list[tuple[int, int]]:
-    """Return the generator's stalls of at least `pause_ms` as sorted, disjoint spans in
-    nanoseconds. Only the second in which a stall ended is known, so all of it counts.
+    """Return the periods in which the load generator stalled for at least `pause_ms`.
+
+    The periods are sorted, disjoint (start, end) pairs in nanoseconds. The samples show
+    only the second in which a stall ended, so each period includes that whole second.
     """
     found: list[tuple[int, int]] = []
     for line in lag:
@@ -218,7 +228,7 @@ class _Wait(NamedTuple):
     is_refused: bool
 
     def and_then(self, other: "_Wait") -> "_Wait":
-        """Combine this wait with another step of the same session."""
+        """Return the combined result of these steps and another step of the session."""
         return _Wait(
             max(self.longest_ns, other.longest_ns),
             self.is_ok and other.is_ok,
@@ -231,7 +241,9 @@ def _wait_of(record: Record) -> _Wait:
 
 
 def _served(waits: Iterable[_Wait], quantile: float) -> Served:
-    """Summarize waits. Refusals have no latency, and timeouts count in full."""
+    """Count the orders or sessions, and compute their latency at `quantile`. Refused
+    ones are left out of the latency; timed-out ones count with their full duration.
+    """
     count, ok, waits_ns = 0, 0, []
     for wait in waits:
         count += 1

@@ -1,7 +1,7 @@
-"""Compares acknowledgements with the audit to find lost or wrong orders.
+"""Finds lost or wrong orders, by comparing what clients saw with what is stored.
 
 - lost: acknowledged to a customer, but not stored.
-- duplicated: one reference has more than one order.
+- duplicated: several orders are stored for one idempotency key (reference).
 - unexpected: stored, although nobody requested it or its request certainly failed.
 - recovered: the outcome was unknown to the customer, and the order is stored (allowed).
 - unknown: the outcome was unknown, and the order is not stored (allowed).
@@ -23,7 +23,9 @@ OPEN = ("recovered", "unknown")
 
 @dataclass(frozen=True, slots=True)
 class OrderVerdict:
-    """Order references by outcome, each sorted."""
+    """The result of checking the stored orders: two counts, and the sorted order
+    references in each category (lost, duplicated and so on).
+    """
 
     acknowledged: int
     there: int
@@ -45,8 +47,7 @@ class OrderVerdict:
 
     @property
     def passes(self) -> bool:
-        """True if every acknowledged order is stored once and unaltered, and no other
-        is."""
+        """True if no order was lost, duplicated, altered or stored unexpectedly."""
         return not (self.lost or self.duplicated or self.unexpected or self.altered)
 
 
@@ -95,8 +96,9 @@ def _sorted(references: set[str]) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Check:
-    """One check by name: whether it passed (None if it could not be made), and a
-    sentence with its figures."""
+    """The result of one correctness check. `passed` is None if the check could not be
+    made. `detail` gives the numbers behind the result.
+    """
 
     name: str
     passed: bool | None
@@ -106,7 +108,9 @@ class Check:
 def run_checks(
     records: Sequence[Record], audit: Audit
 ) -> tuple[OrderVerdict, list[Check]]:
-    """Return the order verdict and every check that the audit's data allows."""
+    """Check the target's stored orders, money, stock and replicas. Return the
+    classification of the orders, and the result of each check.
+    """
     verdict = check_orders(records, audit.orders)
     return verdict, [
         _presence("no acknowledged order lost", verdict.lost, verdict.acknowledged),

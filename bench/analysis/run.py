@@ -6,13 +6,15 @@
 Each trial contributes one value to a metric, because confidence intervals describe the
 variation between trials. A published page is computed from the manifest.json,
 scenario.toml and results.json in its folder. Older published runs have only
-figures.json, with each trial's medians and the load sweep; they are `is_abridged`.
+figures.json, with each trial's medians and the load sweep. Their results have
+`is_abridged` set.
 
-The load sweep finds the maximum sustained throughput (the "knee"). It is always a rate
-that was offered and sustained by a majority of its probes, never an interpolation. A
-probe is sustained if 99.9 % of its orders were acknowledged, orders and whole sessions
-met the latency SLO, and the backlog did not grow. An overloaded target can meet the
-first two conditions for a while, but not the third.
+The load sweep finds the maximum sustained throughput (the "knee") with short
+measurements at fixed rates ("probes"). The result is always a rate that a majority of
+its probes sustained, never an interpolation. A probe is sustained if 99.9 % of its
+orders were acknowledged, orders and whole sessions met the latency SLO, and the backlog
+of requests did not grow. An overloaded target can meet the first two conditions for a
+while, but not the third.
 """
 
 import dataclasses
@@ -74,7 +76,9 @@ from chandlery.bench.workload.scenario import (
 )
 from chandlery.common.documents import read_text
 
-HALVINGS_DOWN = 4  # how often a search halves its starting rate before it gives up
+# By default, the load sweep tries no rate below its starting rate halved this many
+# times.
+HALVINGS_DOWN = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +90,9 @@ class Tried:
 
 
 def knee_of(tried: Sequence[Tried]) -> float | None:
-    """Return the highest sustained rate below every failed one, or None."""
+    """Return the highest sustained rate that is lower than every rate that failed, or
+    None if there is no such rate.
+    """
     refused = lowest_refused(tried)
     held = [
         t.sessions_per_s
@@ -123,19 +129,23 @@ def next_rate(search: KneeSearch, tried: Sequence[Tried]) -> float | None:
 
 GOODPUT_SHARE = 0.999
 FAST_MS = 100.0
-"""Throughput is reported at this latency as well as at the SLO's."""
+"""Reports give the maximum throughput at this latency limit, in addition to the maximum
+throughput at the SLO's limit.
+"""
 GENERATOR_CPU = "generator CPU"
-# Random arrivals make the backlog vary: growth counts beyond three standard deviations.
+# The backlog of requests fluctuates because arrivals are random. It counts as growing
+# only if it rises by more than this many standard deviations.
 BACKLOG_SIGMAS = 3.0
 RISE_MIN = 3.0
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
-    """The result of one probe of the load sweep.
+    """The result of a probe, which is one fixed-rate measurement of the load sweep.
 
-    `reasons` is empty if the rate was sustained. The backlogs are the typical numbers
-    of operations in progress in the first and last third of the measurement.
+    `reasons` says why the rate was not sustained, and is empty if it was.
+    `backlog_first` and `backlog_last` are the typical numbers of operations in progress
+    in the first and last third of the measurement.
     """
 
     number: int
@@ -152,11 +162,13 @@ class ProbeResult:
 
     @property
     def sustained(self) -> bool:
-        """Whether the target sustained the probe's rate."""
+        """Whether the target sustained the offered rate."""
         return not self.reasons
 
     def meets(self, latency_ms: float) -> bool:
-        """True if the probe was sustained with its percentile within `latency_ms`."""
+        """True if the rate was sustained and the order latency at the SLO's quantile
+        was at most `latency_ms`.
+        """
         return self.sustained and (self.order_quantile_ms or 0.0) <= latency_ms
 
     @property
@@ -171,23 +183,24 @@ class ProbeResult:
 
     @property
     def missed_only_by_backlog(self) -> bool:
-        """True if it met the SLO, but its backlog grew."""
+        """True if the SLO was met, but the backlog of requests kept growing."""
         return len(self.reasons) == 1 and self.reasons[0].startswith("backlog")
 
     @property
     def generator_cpu_share(self) -> float | None:
-        """The share of a core that the generator used in its busiest second."""
+        """The load generator's CPU use in its busiest second, in cores."""
         return next((g.found for g in self.gates if g.name == GENERATOR_CPU), None)
 
     @property
     def is_valid(self) -> bool:
-        """False if the generator may have caused the failure. A rate that was sustained
-        is valid however loaded the generator was."""
+        """False if the rate was not sustained and an overloaded load generator may be
+        the cause. A sustained rate is always valid.
+        """
         return self.sustained or all(gate.holds for gate in self.gates)
 
 
 def by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
-    """Group probes by sessions per second, in the order in which they were tried."""
+    """Group the load sweep's measurements by rate, in the order of the sweep."""
     found: dict[float, list[ProbeResult]] = {}
     for probe in probes:
         found.setdefault(probe.sessions_per_s, []).append(probe)
@@ -195,13 +208,19 @@ def by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
 
 
 def _lead(probes: Sequence[ProbeResult], latency_ms: float = math.inf) -> int:
-    """Return the probes that met the limit minus those that missed it."""
+    """Return the number of measurements that passed, minus the number that failed. To
+    pass, a measurement must sustain its rate within `latency_ms`.
+    """
     return sum(1 if probe.meets(latency_ms) else -1 for probe in probes)
 
 
 def settled_rates(probes: Sequence[ProbeResult], repeats: int = 1) -> list[Tried]:
-    """Return the rates that have a majority which further probes, up to `repeats`,
-    could not overturn at either latency limit. A tie decides nothing."""
+    """Return the rates whose outcome is already decided by majority vote.
+
+    Each rate is measured up to `repeats` times. A rate is decided if its remaining
+    measurements cannot change the majority, at the SLO's latency limit or at FAST_MS. A
+    tie is not a decision.
+    """
 
     def is_settled(those: Sequence[ProbeResult], latency_ms: float) -> bool:
         return abs(_lead(those, latency_ms)) > repeats - len(those)
@@ -214,7 +233,7 @@ def settled_rates(probes: Sequence[ProbeResult], repeats: int = 1) -> list[Tried
 
 
 def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
-    """Judge whether a probe of the load sweep was sustained."""
+    """Judge whether the target sustained the rate of one load sweep measurement."""
     rate = float(raw.facts["sessions_per_s"])
     probe = probe_scenario(scenario, rate)
     objective = probe.objective
@@ -235,7 +254,9 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     judged = judge(objective, measured, raw.lag)
     first, last = backlog_ends(raw.records, start_s, end_s)
     seconds = max(end_s - start_s, 1e-9)
-    # A lag far below the SLO cannot explain a miss, whatever the trials allow.
+    # The load generator's own delay can explain a missed SLO only if it is a
+    # substantial fraction of the latency limit. Use that fraction here, not the
+    # scenario's limit.
     limits = replace(USUAL, lag_p99_ms=PAUSE_SHARE * objective.order_latency_ms)
     checked = gates(raw, measured, probe.phases, limits)
     unsent = [g.sentence for g in checked if g.unit == "of all" and not g.holds]
@@ -295,9 +316,10 @@ def _growth(first: float, last: float) -> list[str]:
 def backlog_ends(
     records: Sequence[Record], start_s: float, end_s: float
 ) -> tuple[float, float]:
-    """Return the operations in progress in the first and last third of a period.
+    """Return the typical number of operations in progress in the first third, and in
+    the last third, of a period.
 
-    Each value is a median of per-second averages, so a single stall does not move it.
+    Each value is a median of per-second averages, so a single stall does not affect it.
     """
     origin_ns = round(start_s * NS_PER_S)
     averages = [0.0] * max(1, math.floor(end_s - start_s))
@@ -329,8 +351,9 @@ class TargetResult:
 
     @property
     def shown(self) -> TrialResult:
-        """The trial that represents the target: the first valid one (with a fault, if
-        any has one), else the last."""
+        """The trial to show in reports. This is the first valid trial with a fault, or
+        else the first valid trial, or else the last trial.
+        """
         valid = [trial for trial in self.trials if trial.is_valid]
         hit = [trial for trial in valid if trial.faults]
         return (hit or valid or self.trials[-1:])[0]
@@ -350,7 +373,7 @@ class TargetResult:
 
     @property
     def knee_probe(self) -> ProbeResult | None:
-        """The first sustained probe at the maximum sustained rate."""
+        """The first successful load sweep measurement at the maximum sustained rate."""
         for probe in self.probes:
             if probe.sustained and probe.sessions_per_s == self.knee_sessions_per_s:
                 return probe
@@ -366,7 +389,9 @@ class RunResult:
     scenario: Scenario
     targets: list[TargetResult]
     is_abridged: bool = False
-    """Whether only the medians were kept, without failures, faults or checks."""
+    """Whether the run was read from an older published format, which has only medians
+    and no failures, faults or checks.
+    """
 
     @property
     def measured(self) -> list[TargetResult]:
@@ -375,12 +400,12 @@ class RunResult:
 
     @property
     def load_names(self) -> list[str]:
-        """The loads of the trials, in the scenario's order."""
+        """The names of the scenario's load levels, in order."""
         return [load.name for load in loads_of(self.scenario)]
 
     @property
     def shared_loads(self) -> list[str]:
-        """The loads that offer every target the same rate."""
+        """The names of the load levels that offer every target the same rate."""
         return [load.name for load in loads_of(self.scenario) if load.of_knee is None]
 
     @property
@@ -390,8 +415,8 @@ class RunResult:
 
     @property
     def is_valid(self) -> bool:
-        """Whether every target has its load sweep and a valid trial of every load and
-        fault.
+        """Whether every target was fully measured: it has a valid trial for every load
+        and fault, and a load sweep if the scenario has one.
         """
         return all(
             target.missing is None
@@ -456,7 +481,7 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
 def read_trials(
     folder: RunFolder, name: str, scenario: Scenario
 ) -> tuple[list[TrialResult], list[ProbeResult]]:
-    """Return the results of a target's complete trials and probes."""
+    """Return the results of a target's completed trials and load sweep measurements."""
     trials = []
     for number, trial in folder.finished(name, TRIAL):
         raw = read_trial(trial)
@@ -472,7 +497,9 @@ def read_trials(
 def _torn(
     folder: RunFolder, name: str, scenario: Scenario, whole: list[TrialResult]
 ) -> list[TrialResult]:
-    """Return the last interrupted trial that no complete trial has replaced, if any."""
+    """Return a list with the last interrupted trial that was not repeated later, or an
+    empty list if there is none.
+    """
     replaced = {(trial.load_name, trial.repetition) for trial in whole}
     found = []
     for number, path in folder.torn(name):
@@ -492,7 +519,9 @@ Figure = Callable[[TrialResult], float | None]
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A named metric. `more_is_better` gives its direction; `words` is its label."""
+    """A metric that reports show. `words` is its label, and `figure` computes its value
+    from a trial's results.
+    """
 
     name: str
     words: str
@@ -589,7 +618,7 @@ RESOURCES = (
     ),
     Metric("disk_kb_per_order", "Disk writes per order", "kB", False, _disk),
 )
-"""Metrics that are reported, but not compared by ratio."""
+"""Metrics that reports show for each target, but do not compare between targets."""
 BY_NAME = {metric.name: metric for metric in (*METRICS, *RESOURCES)}
 
 
@@ -600,7 +629,9 @@ def values_of(trials: Sequence[TrialResult], metric: Metric) -> list[float]:
 
 
 def interval_of(trials: Sequence[TrialResult], metric: Metric) -> Interval | None:
-    """Return the median with its confidence interval, or None below six values."""
+    """Return a metric's median over the trials, with its confidence interval. Return
+    None if fewer than six trials have a value.
+    """
     return median_interval(values_of(trials, metric))
 
 
@@ -616,9 +647,10 @@ def pooled(trials: Sequence[TrialResult], operation: str) -> LatencySummary:
 class Capacity:
     """The maximum sustained throughput at one latency limit.
 
-    The `refused` rates are the next higher rate, if the target itself missed the limit
-    there. Otherwise they are None and the throughput is a lower bound; if the load
-    generator was the limit, `generator_cpu_share` is its share of a core at that rate.
+    The `refused_*` fields give the next higher rate that was tried, if the target
+    missed the limit at that rate. Otherwise they are None, and the throughput is only a
+    lower bound. If the load generator was the bottleneck at the next higher rate,
+    `generator_cpu_share` is its CPU use there, in cores.
     """
 
     sessions_per_s: float
@@ -631,7 +663,9 @@ class Capacity:
 def capacity_of(
     result: RunResult, target: TargetResult, latency_ms: float = math.inf
 ) -> Capacity | None:
-    """Return the highest rate that met the SLO and `latency_ms`; None if none did."""
+    """Return the target's maximum throughput within both the SLO and the latency limit
+    `latency_ms`, or None if no measured rate qualifies.
+    """
     rates, knee = by_rate(target.probes), target.knee_sessions_per_s or 0.0
     met = [r for r in rates if r <= knee and _lead(rates[r], latency_ms) > 0]
     if not met:
@@ -650,7 +684,9 @@ def capacity_of(
 
 
 def is_generator_limit(probes: Sequence[ProbeResult], latency_ms: float) -> bool:
-    """True if the generator may have caused most of the misses at one rate."""
+    """True if an overloaded load generator may explain most of the failed measurements
+    in `probes`, which all have the same rate.
+    """
     missed = [probe for probe in probes if not probe.meets(latency_ms)]
     return 2 * sum(not all(g.holds for g in p.gates) for p in missed) > len(missed)
 
@@ -667,11 +703,13 @@ FACTS = (
     "sessions_per_s",
     "detection",
 )
-"""The facts of a trial that a published page keeps."""
+"""The keys of a trial's `facts` metadata that are kept when a run is published."""
 
 
 def save_results(result: RunResult, folder: Path) -> None:
-    """Write results.json, keeping only the time series of throughput during faults."""
+    """Write results.json. To keep it small, time series are left out, except for the
+    throughput in trials with faults.
+    """
     targets = [
         replace(
             target,
@@ -726,15 +764,15 @@ def read_run(folder: RunFolder) -> RunResult:
 
 
 def _by_majority(target: TargetResult) -> TargetResult:
-    """Recompute the maximum sustained rate by majority. Earlier releases accepted a
-    rate if any one of its probes was sustained.
+    """Recompute a published target's maximum sustained rate, requiring a majority of
+    the measurements at that rate to pass. Earlier releases required only one to pass.
     """
     return replace(target, knee_sessions_per_s=knee_of(settled_rates(target.probes)))
 
 
 def _abridged(figures: dict[str, Any], objective: Objective) -> TargetResult:
-    """Rebuild a target's results from figures.json, whose lists of values follow the
-    order of the valid trials.
+    """Rebuild a target's results from figures.json. In that file, each metric has a
+    list with one value per valid trial, in trial order.
     """
     seen: dict[str, int] = {}
     trials = []
@@ -761,8 +799,10 @@ def _abridged(figures: dict[str, Any], objective: Objective) -> TargetResult:
 def _trial_of(
     facts: dict[str, Any], values: dict[str, float], objective: Objective
 ) -> TrialResult:
-    """Rebuild a trial from its published values, leaving the rest empty. A percentile
-    can show that the SLO was missed, but not that it was met.
+    """Rebuild a trial from its published values, leaving the other fields empty.
+
+    The SLO verdict is "missed" if the published latency is too high, and otherwise
+    unknown, because a latency alone cannot show that the SLO was met.
     """
     waits = {q: values.get(f"order_latency_ms_p{q * 100:g}") for q in QUANTILES}
     looks = {q: values.get(f"browse_latency_ms_p{q * 100:g}") for q in QUANTILES}
@@ -812,7 +852,9 @@ def _operation_of(name: str, waits: dict[float, float | None]) -> OperationResul
 
 
 def _probe_of(number: int, probe: dict[str, Any]) -> ProbeResult:
-    """Rebuild a published probe. An invalid one gets a failed placeholder gate."""
+    """Rebuild a load sweep measurement from figures.json. If it was invalid, add a
+    failed placeholder validity check, because the file does not say which check failed.
+    """
     failed = [] if probe["valid"] else [Gate("generator", 1.0, 0.0, "")]
     return ProbeResult(
         number=number,

@@ -1,20 +1,20 @@
 """Computes the matrix of single points of failure: what each failure stops.
 
-Each cell is one fault on one component of one target. Each operation gets one verdict
-for the duration of the fault:
+Each cell of the matrix is one fault on one component of one target. Each kind of
+operation gets one verdict for the duration of the fault:
 
-- works: at least 99 % of its requests succeeded, and their p99 stayed within twice the
-  normal p99 or below NOTICEABLE_MS.
+- works: at least 99 % of its requests succeeded, and their p99 latency stayed within
+  twice the normal p99 or below NOTICEABLE_MS.
 - degraded: it did worse, but requests succeeded again before the fault ended, as after
-  a failover. `outage_s` is how long it was unavailable.
+  a failover. `outage_s` is how long the operation was unavailable.
 - stops: no request succeeded in the last third of the fault, and requests have failed
   since the last success.
 - loses data: an acknowledged order was missing or altered afterwards.
 
-A verdict holds only for this load and fault duration: a target that needs a minute to
-recover reads "stops" after a 30 s fault. The matrices are stored in `spof.json`, and
-the requests in the `history.jsonl` of the cell's stage (one instance of the target), so
-anybody can evaluate them again.
+A verdict holds only for this load and fault duration. For example, a target that needs
+a minute to recover gets "stops" for a 30 s fault. The matrices are stored in
+`spof.json`. The requests are stored in a `history.jsonl` for each instance of the
+target, so that anybody can evaluate them again.
 """
 
 from collections.abc import Mapping, Sequence
@@ -52,12 +52,13 @@ from chandlery.bench.results.folder import (
 )
 
 NOTICEABLE_MS = 250.0
-FAILED_REQUESTS_MIN = 2  # one failed request does not prove an outage
+# Minimum number of failed requests for the verdict "stops"; one failure is not proof.
+FAILED_REQUESTS_MIN = 2
 NS = 1_000_000_000
 
 
 class Impact(StrEnum):
-    """The effect on an operation."""
+    """The effect of a fault on one kind of operation."""
 
     WORKS = "works"
     DEGRADED = "degraded"
@@ -107,7 +108,8 @@ def operation_verdict(
     p99_ms = rank_quantile_ms(latencies, 0.99)
     failed_s = [s for s, e, ok in requests if not (ok and e < span.ended_s)]
     outage_s = _longest_gap([e for _, e in served], failed_s, span)
-    # Requests sent shortly before the end had no time to be answered and are left out.
+    # Ignore requests sent just before the fault ended, because they had no time to be
+    # answered while the fault lasted.
     limit_ms = max(NOTICEABLE_MS, SLOWDOWN_MAX * (usual_p99_ms or 0.0))
     judged = [
         (s, e < span.ended_s and ok)
@@ -129,7 +131,9 @@ def _word(
     served_s: Sequence[float],
     slowness: tuple[float | None, float],
 ) -> Impact:
-    """Classify the impact. `judged` holds (time sent, served in time) per request."""
+    """Classify a fault's effect on one operation. `judged` holds one pair per request:
+    when it was sent, and whether it succeeded before the fault ended.
+    """
     if not judged:
         return Impact.NOT_ASKED
     if not served_s:
@@ -148,8 +152,8 @@ def _word(
 def _longest_gap(
     served_s: Sequence[float], failed_s: Sequence[float], span: Span
 ) -> float:
-    """Return the longest gap between successes that contains a failed request. A gap
-    without any requests is not an outage.
+    """Return the longest time between two successful requests during which a request
+    failed. Quiet periods without failures do not count as outages.
     """
     moments = [span.begun_s, *sorted(served_s), span.ended_s]
     gaps = [
@@ -195,7 +199,9 @@ def usual_p99s(
 def with_loss(
     verdicts: Mapping[str, OperationVerdict], lost: Sequence[str]
 ) -> dict[str, OperationVerdict]:
-    """Return the verdicts, with `place_order` set to "loses data" if any was lost."""
+    """Return the verdicts, with that of `place_order` changed to "loses data" if any
+    order was lost.
+    """
     found = dict(verdicts)
     if lost and "place_order" in found:
         found["place_order"] = replace(found["place_order"], word=Impact.LOSES)
@@ -204,8 +210,10 @@ def with_loss(
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What browser users experienced during one fault: the longest extra delay of each
-    kind of action, how often the page was lost, and duplicated and lost orders.
+    """What browser users experienced during one fault.
+
+    `without_s` is the longest extra delay of each kind of action. `pages_lost` counts
+    the actions during which the page failed to load.
     """
 
     without_s: dict[str, float]
@@ -215,7 +223,9 @@ class Seen:
 
 
 def usual_s(acts: Sequence[Act], quiet: Span) -> dict[str, float]:
-    """Return the median duration of each kind of action without faults, or 0."""
+    """Return the median duration of each kind of browser action in the fault-free
+    period `quiet`, or 0 for a kind that did not occur.
+    """
     took = {
         kind: [
             act.ended_s - act.began_s
@@ -232,7 +242,7 @@ def usual_s(acts: Sequence[Act], quiet: Span) -> dict[str, float]:
 def seen_of(
     acts: Sequence[Act], span: Span, usual: dict[str, float], until_s: float
 ) -> Seen:
-    """Measure how much longer than usual the actions that overlap a fault took."""
+    """Measure how much longer than usual browser actions took during a fault."""
     met = [
         act
         for act in acts
@@ -259,8 +269,11 @@ def seen_of(
 
 
 def compare_orders(named: set[str], there: set[str], is_open: bool) -> tuple[int, int]:
-    """Return the numbers of duplicated and lost orders, comparing those that the page
-    confirmed with those stored. A pending purchase may explain one extra order.
+    """Return the numbers of duplicated and lost orders.
+
+    `named` holds the orders that the page confirmed, and `there` holds the stored
+    orders. If a purchase is still pending (`is_open`), one extra stored order is
+    allowed.
     """
     return max(0, len(there - named) - is_open), len(named - there)
 
@@ -271,11 +284,12 @@ SCHEMA = 1
 
 @dataclass(frozen=True, slots=True)
 class Cell:
-    """One fault on one component.
+    """The result of injecting one fault into one component.
 
-    `office` is "primary" if the component was the primary at the time. `asked` is the
-    requested component or role. `not_run` says why the fault was not injected. Times
-    are seconds since the start of the stage's load.
+    `office` is "primary" if the component was the primary database at the time. `asked`
+    is the component or role that was requested. If the fault could not be injected,
+    `not_run` is the reason. Times are seconds since the load on this instance of the
+    target began.
     """
 
     component: str
@@ -294,7 +308,8 @@ class Cell:
     operations: dict[str, OperationVerdict] = field(default_factory=dict)
     lost: tuple[str, ...] = ()
     duplicated: tuple[str, ...] = ()
-    seen: Seen | None = None  # only with `--shopper browser`
+    # The effect on browser users; measured only with `--shopper browser`.
+    seen: Seen | None = None
 
     @property
     def has_wrong_orders(self) -> bool:
@@ -320,7 +335,7 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Matrix:
-    """All cells of one target."""
+    """The results for every tested pair of component and fault on one target."""
 
     target: str
     durability: str
@@ -345,12 +360,14 @@ class _SpofFile:
 
 
 def save(path: Path, matrices: Sequence[Matrix]) -> None:
-    """Write all matrices of a run."""
+    """Write the single-point-of-failure results of all targets to a JSON file."""
     write_json(path, {"schema": SCHEMA, "targets": [*map(as_json, matrices)]})
 
 
 def as_json(matrix: Matrix) -> dict[str, Any]:
-    """Return a matrix as JSON data, with its single points of failure."""
+    """Return one target's fault results as JSON data, including the list of its single
+    points of failure.
+    """
     data: dict[str, Any] = {**plain(matrix), "single_points": matrix.single_points}
     if not matrix.page_usual_s:
         del data["page_usual_s"]
@@ -362,7 +379,7 @@ def as_json(matrix: Matrix) -> dict[str, Any]:
 
 
 def read(path: Path) -> list[Matrix]:
-    """Read matrices back; BenchError if the file is not valid."""
+    """Read the results that `save` wrote. Raises BenchError if the file is invalid."""
     found: _SpofFile = read_typed(path, _SpofFile, "is not a matrix")
     return found.targets
 
@@ -393,12 +410,14 @@ RULE = (
 
 
 def lines(matrix: Matrix) -> list[str]:
-    """Format a matrix as lines for a terminal."""
+    """Format one target's fault results as lines for a terminal."""
     return [matrix.target, *(f"  {line}" for line in as_lines(_blocks(matrix)))]
 
 
 def blocks_of_run(run_folder: Path) -> list[Block]:
-    """Return the report blocks for a run's matrices, or none if it has none."""
+    """Return the report content on single points of failure, or [] if the run has no
+    such results.
+    """
     path = run_folder / SPOF_FILE
     if not path.is_file():
         return []
@@ -467,7 +486,7 @@ def _told(cell: Cell, operation: str) -> TableCell | str:
 
 
 def _findings(matrix: Matrix) -> list[str]:
-    """Summarize a matrix in sentences."""
+    """Summarize one target's fault results in sentences."""
     run = [cell for cell in matrix.cells if cell.not_run is None]
     found = []
     if matrix.missing is not None:

@@ -1,19 +1,21 @@
 """Percentiles, confidence intervals and recovery times.
 
 Latency histograms use HdrHistogram's buckets, with three significant digits from a
-microsecond to an hour. They are merged losslessly and percentiles are computed last,
-because averages of percentiles are meaningless. A percentile q needs 10/(1-q) samples;
-with fewer it is None, since single slow requests would decide it.
+microsecond to an hour. Histograms are merged losslessly and percentiles are computed
+last, because averages of percentiles are meaningless. A quantile q needs 10/(1-q)
+samples. With fewer samples it is None, because a few slow requests would decide it.
 
 Confidence intervals of medians come from ranks and assume no distribution. Binomial
 sums give the exact probability that the median lies between the k-th smallest and the
-k-th largest value. With six trials, the full range covers it with 96.9 %.
+k-th largest value. With six trials, the true median lies between the smallest and the
+largest value with a probability of 96.9 %.
 
-Recovery is measured in windows that start at the injection and last as long as 100
-requests take at the baseline's rate, but at least 1 s. Availability has recovered at
-the first of five consecutive windows in which at least 99 % of requests succeeded.
-Performance recovery also requires a p99 of at most twice the baseline's. A request
-belongs to the window in which it was sent, and an empty window counts as bad.
+Recovery is measured in consecutive time windows, starting when the fault is injected. A
+window lasts as long as 100 requests take at the rate before the fault, but at least 1
+s. Availability has recovered at the first of five consecutive windows in which at least
+99 % of the requests succeeded. Performance has recovered if the p99 latency in those
+windows is also at most twice the p99 before the fault. A request belongs to the window
+in which it was sent, and an empty window counts as bad.
 
 Source: H. A. David, H. N. Nagaraja, Order Statistics, 3rd ed., section 7.1.
 """
@@ -31,8 +33,11 @@ from statistics import median
 LOWEST_US = 1
 HIGHEST_US = 3_600_000_000
 STEP_BITS = 11
-"""Leading bits that select a histogram bucket, for a precision of 1 in 1,024."""
-SAMPLES_BEYOND = 10  # samples that must lie beyond a percentile
+"""Number of leading bits of a latency that select its histogram bucket. This gives a
+precision of 1 in 1,024.
+"""
+# A percentile is reported only if at least this many samples lie above it.
+SAMPLES_BEYOND = 10
 QUANTILES = (0.5, 0.9, 0.95, 0.99, 0.999)
 
 
@@ -95,8 +100,8 @@ class LatencyHistogram:
         return self._total_us / max(self.count, 1) / 1000
 
     def curve(self) -> list[tuple[float, float]]:
-        """Return (quantile, latency in ms) points for a logarithmic percentile plot, as
-        far as the sample size allows.
+        """Return (quantile, latency in ms) points for a logarithmic percentile plot.
+        The points end at the highest quantile for which there are enough samples.
         """
         quantiles = []
         quantile, step = 0.1, 0.1
@@ -137,12 +142,13 @@ def summarize(histogram: LatencyHistogram) -> LatencySummary:
 
 
 CONFIDENCE = 0.95
-TRIALS_MIN = 6  # with fewer, even the full range has under 95 % confidence
+# Fewer trials than this cannot give a 95 % confidence interval for the median.
+TRIALS_MIN = 6
 
 
 @dataclass(frozen=True, slots=True)
 class Interval:
-    """A median with its interval, and the exact confidence of the chosen ranks."""
+    """A median with its confidence interval, and that interval's confidence level."""
 
     median: float
     low: float
@@ -151,14 +157,19 @@ class Interval:
 
 
 def rank_of(count: int) -> int:
-    """Return the rank of the confidence interval's lower end for `count` values."""
+    """Return the largest k for which the k-th smallest and k-th largest of `count`
+    values form a 95 % confidence interval for the median, or 1 if there is none.
+    """
     ranks = range(1, count // 2 + 1)
     return max((r for r in ranks if coverage(count, r) >= CONFIDENCE), default=1)
 
 
 def ranks_among(left: int, right: int, ratios: int) -> tuple[int, int]:
-    """Return the interval ranks for two series of these sizes, lowered as far as
-    possible to keep the false positive rate over all `ratios` comparisons within 5 %.
+    """Return the ranks of the confidence intervals for samples of size `left` and
+    `right`, corrected for multiple comparisons.
+
+    Lower ranks give wider intervals. The ranks are lowered until the false positive
+    rate over `ratios` comparisons is at most 5 %, or until both ranks are 1.
     """
     one, other = rank_of(left), rank_of(right)
     while max(one, other) > 1:
@@ -179,7 +190,9 @@ def chance_apart(left: int, right: int, ranks: tuple[int, int] | None = None) ->
 
 
 def _chance_above(lower: int, upper: int, lower_rank: int, upper_rank: int) -> float:
-    """Return the probability that the second interval lies wholly above the first."""
+    """Return the probability that the second sample's confidence interval lies wholly
+    above the first sample's, if both samples come from the same distribution.
+    """
     high = lower + 1 - lower_rank
     ways = sum(
         comb(high - 1 + below, below)
@@ -190,8 +203,10 @@ def _chance_above(lower: int, upper: int, lower_rank: int, upper_rank: int) -> f
 
 
 def median_interval(values: Sequence[float], rank: int = 0) -> Interval | None:
-    """Return the median's narrowest symmetric confidence interval of at least 95 %, or
-    the one for a given rank. Returns None for fewer than six values.
+    """Return the narrowest confidence interval of at least 95 % for the median.
+
+    If `rank` is given as k, the interval instead runs from the k-th smallest to the
+    k-th largest value. Returns None for fewer than six values.
     """
     count = len(values)
     if count < TRIALS_MIN:
@@ -203,7 +218,9 @@ def median_interval(values: Sequence[float], rank: int = 0) -> Interval | None:
 
 
 def coverage(count: int, rank: int) -> float:
-    """Probability that the median lies between the rank-th smallest and largest."""
+    """Return the probability that the true median lies between the k-th smallest and
+    the k-th largest of `count` values, where k is `rank`.
+    """
     outside = sum(comb(count, below) for below in range(rank))
     return 1.0 - 2.0 * outside / float(2**count)
 
@@ -211,11 +228,11 @@ def coverage(count: int, rank: int) -> float:
 def ratio_interval(
     left: Sequence[float], right: Sequence[float], ratios: int = 1
 ) -> Interval | None:
-    """Return a confidence interval for median(left) / median(right), widened for the
-    number of ratios compared.
+    """Return a confidence interval for median(left) / median(right).
 
-    It combines the intervals of both medians, so its confidence is their conservative
-    Bonferroni bound.
+    `ratios` is the total number of comparisons being made; more comparisons widen the
+    interval. The result combines the intervals of both medians, and its confidence
+    level is the conservative Bonferroni bound.
     """
     ranks = ranks_among(len(left), len(right), ratios)
     one, other = median_interval(left, ranks[0]), median_interval(right, ranks[1])
@@ -235,7 +252,7 @@ def distinguishes(ratio: Interval) -> bool:
 
 
 class Finding(StrEnum):
-    """What the trials show about a ratio."""
+    """The outcome of statistically comparing two medians."""
 
     EQUIVALENT = "equivalent"
     UNDISTINGUISHED = "not distinguished"
@@ -246,8 +263,12 @@ class Finding(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The ratio of two medians. `interval` is None with too few trials; `point` is None
-    if a side is empty or the right side is not above 0."""
+    """The comparison of two medians by their ratio.
+
+    `point` is the ratio. It is None if a sample is empty or the denominator is not
+    positive. `interval` is the ratio's confidence interval, or None with too few
+    trials.
+    """
 
     finding: Finding
     point: float | None
@@ -262,8 +283,10 @@ class Verdict:
 def compare(
     left: Sequence[float], right: Sequence[float], margin: float, ratios: int = 1
 ) -> Verdict:
-    """Judge median(left) / median(right) as one of `ratios` comparisons. Medians within
-    the ratio `margin` (at least 1) count as equivalent.
+    """Test whether median(left) differs from median(right).
+
+    `ratios` is the total number of comparisons being made, for the multiple-comparison
+    correction. Medians that differ by no more than the factor `margin` are equivalent.
     """
     point = None
     if left and right and median(right) > 0:
@@ -280,8 +303,9 @@ def compare(
 
 
 def trials_to_tell(verdict: Verdict, trials: int, margin: float) -> int:
-    """Estimate the trials per side needed to decide whether a ratio exceeds the margin,
-    given that intervals narrow with the square root of their number.
+    """Estimate how many trials per sample would show whether a ratio exceeds `margin`.
+    This assumes that a confidence interval narrows with the square root of the trial
+    count.
     """
     if verdict.interval is None or verdict.point is None:
         return TRIALS_MIN
@@ -310,7 +334,7 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """Statistics of one window; `p99_ms` is the ceiling-rank p99, None if empty."""
+    """Request statistics for one time window. `p99_ms` is None if it is empty."""
 
     start_s: float
     width_s: float
@@ -326,8 +350,10 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """Recovery times in seconds from the injection, or None if the load ended first.
-    Their precision, `resolution_s`, is the width of a window.
+    """Seconds from a fault's injection until availability and performance recovered.
+
+    A time is None if the load ended first. `resolution_s` is the precision of both
+    times.
     """
 
     availability_rto_s: float | None
@@ -346,7 +372,9 @@ def window_width_s(requests_per_s: float) -> float:
 def cut_windows(
     samples: Sequence[Sample], start_s: float, end_s: float, width_s: float
 ) -> tuple[Window, ...]:
-    """Group samples into the complete windows between `start_s` and `end_s`."""
+    """Group samples into consecutive windows of `width_s` seconds from `start_s` on. A
+    partial window before `end_s` is dropped.
+    """
     count = max(0, math.floor((end_s - start_s) / width_s + 1e-9))
     buckets: list[list[Sample]] = [[] for _ in range(count)]
     for sample in samples:
@@ -376,7 +404,9 @@ def rank_quantile_ms(latencies_ns: Sequence[int], quantile: float) -> float | No
 def recovery(
     windows: Sequence[Window], injected_s: float, baseline_p99_ms: float | None
 ) -> Recovery:
-    """Compute both recovery times from windows that start at the injection."""
+    """Compute how long availability and performance took to recover from a fault.
+    `windows` must start at the time of the fault.
+    """
     available = [window.share_ok >= GOOD_SHARE for window in windows]
     limit = None if baseline_p99_ms is None else SLOWDOWN_MAX * baseline_p99_ms
     fast = [
@@ -395,8 +425,8 @@ def recovery(
 
 
 def worst_share(samples: Sequence[Sample], width_s: float) -> float | None:
-    """Return the lowest success rate of any aligned window of `width_s` that has at
-    least ten samples, or None if there is no such window.
+    """Return the lowest success rate in any fixed time window of `width_s` seconds.
+    Windows with fewer than ten samples are ignored; if all are ignored, return None.
     """
     buckets: dict[int, list[int]] = {}
     for sample in samples:

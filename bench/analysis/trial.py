@@ -1,13 +1,15 @@
 """Computes one trial's results and validity from its samples.
 
-Validity gates decide whether a trial measured the target rather than the load
-generator. By default, the generator's p99 lag must be within max(5 ms, 10 % of the
-reported p99), its CPU within 80 % of a core, and its dropped arrivals within 0.1 %. A
-trial that fails a gate is INVALID: it is published with the reason, but not compared.
+Validity checks (`Gate`) decide whether a trial measured the target rather than the load
+generator. By default, the generator's p99 scheduling delay ("lag") must be within max(5
+ms, 10 % of the reported p99 latency). It may use at most 80 % of a core, and drop at
+most 0.1 % of the sessions. A trial that fails a check is INVALID: it is published with
+the reason, but is not compared.
 
-The supervisor reports resource use over the baseline. All of it is charged to the
-orders, since browsing is part of selling. Other programs on the machine add latency;
-they show as generator lag, and as CPU time that neither target nor generator used.
+Resource use is measured over the baseline, the steady phase before any fault. All of it
+is attributed to the orders, because browsing is part of selling. Other programs on the
+machine add latency. Their effect appears as generator lag, and as CPU time that neither
+the target nor the generator used.
 """
 
 from collections import Counter
@@ -49,7 +51,7 @@ UNSENT_SHARE_MAX = 0.01
 
 @dataclass(frozen=True, slots=True)
 class Gate:
-    """One validity gate, with its measured and allowed values."""
+    """One validity check of a trial: a measured value and its allowed maximum."""
 
     name: str
     found: float
@@ -65,7 +67,7 @@ class Gate:
 
     @property
     def sentence(self) -> str:
-        """A one-line description of the gate's result."""
+        """A one-line description of the check's result."""
         if self.words:
             return self.words
         relation = "within" if self.holds else "ABOVE"
@@ -78,10 +80,10 @@ class Gate:
 def gates(
     raw: RawTrial, measured: Sequence[Record], phases: Phases, limits: Validity
 ) -> list[Gate]:
-    """Return the validity gates for the measured part of a trial.
+    """Return the checks that decide whether a trial's measurement is valid.
 
-    Generator lag is the larger of two indicators: how late operations started, and how
-    late a sleeping task woke. With several generators, the worst one counts.
+    The load generator's lag is the larger of two delays: how late operations started,
+    and how late a sleeping task woke up. With several generators, the worst one counts.
     """
     by_operation: dict[str, list[int]] = {}
     for record in measured:
@@ -95,9 +97,10 @@ def gates(
     loads = [one["load"] for one in generators or [raw.facts]]
     count = len(loads)
     lag_ms = max(_lag_p99_ms(measured, seconds, own, count) for own in range(count))
-    # A stall can make a sampled second last longer, so cap the share at 1.
+    # After a stall, one sample can cover more than a second, so cap CPU use at one
+    # core.
     cpu_shares = (min(1.0, line["generator_cpu_ms"] / 1000) for line in seconds)
-    # These extra gates appear only in trials to which they apply.
+    # Validity checks that are listed only for trials with the corresponding problem.
     special = []
     if raw.by_hand:
         special.append(Gate("parts touched by hand", raw.by_hand, 0, "times"))
@@ -135,7 +138,9 @@ def gates(
 def _lag_p99_ms(
     measured: Sequence[Record], seconds: list[dict[str, Any]], own: int, count: int
 ) -> float:
-    """Return one generator's p99 lag, as the larger of both indicators."""
+    """Return one load generator's p99 lag. This is the larger of the p99 delay in
+    starting operations and the p99 delay in waking a sleeping task.
+    """
     mine = [r.lag_ns for r in measured if shard_of(r.customer, count) == own]
     woken_us = [
         lag
@@ -161,8 +166,9 @@ def _is_baseline(second: int, phases: Phases) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Blocks:
-    """Observed blocks. Times are seconds since the start of the load at which the
-    client had the block and its receipts."""
+    """The blocks that the client observed during the load. A block's time is when the
+    client had both the block and its receipts, in seconds since the start of the load.
+    """
 
     final_s: list[float]
     median_interval_s: float | None
@@ -172,7 +178,8 @@ class Blocks:
     transactions: int
     signed_anew: int
     verifying_cpu_s: float | None = None
-    """The CPU seconds that the clients' verifying gateway used, if there is one."""
+    """CPU seconds used by the client-side proxy that verifies node responses, if any.
+    """
 
 
 def blocks_of(observations: list[dict[str, Any]], load_s: float) -> Blocks | None:
@@ -223,7 +230,9 @@ class ComponentCost:
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """All components' use over the baseline; `seconds` is its length."""
+    """All components' resource use during the measured phase before any fault.
+    `seconds` is the length of that phase.
+    """
 
     seconds: float
     orders: int
@@ -248,8 +257,8 @@ class Cost:
 
 
 def baseline_cost(raw: RawTrial) -> Cost | None:
-    """Return the resource use and the completed orders between the samples at the
-    baseline's start and end, or None if either sample is missing.
+    """Return the resource use and the number of completed orders in the measured phase
+    before any fault. Return None if its first or last resource sample is missing.
     """
     edges = baseline_edges(raw)
     if edges is None:
@@ -278,13 +287,16 @@ def baseline_cost(raw: RawTrial) -> Cost | None:
 
 
 def baseline_edges(raw: RawTrial) -> tuple[dict[str, Any], dict[str, Any]] | None:
-    """Return the resource samples at the baseline's start and end, if both exist."""
+    """Return the resource samples taken at the start and end of the measured phase
+    before any fault, or None if either is missing.
+    """
     by_label = {line["label"]: line for line in raw.components if line["components"]}
     first, last = by_label.get("baseline_start"), by_label.get("baseline_end")
     return None if first is None or last is None else (first, last)
 
 
-# The default limits for the generator, whatever gates the scenario sets.
+# The default limits on the load generator's lag and CPU use. They are used to detect a
+# busy machine, even if the scenario sets other limits.
 USUAL = Validity(
     lag_p99_ms=5.0,
     lag_share_of_p99=0.1,
@@ -292,14 +304,17 @@ USUAL = Validity(
     dropped_share=0.001,
     reruns_max=0,
 )
-# fraction of the cores at which other programs count as interference
+# Other programs count as interference if they use at least this fraction of all cores.
 OTHERS_SHARE = 0.2
 
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """The average cores that target, generator and other programs used, or None if not
-    measured. `late` lists the default gates that the generator failed.
+    """How busy the machine was during a trial.
+
+    The `*_cores` fields are the average cores used by the target, by other programs and
+    by the load generator, or None if not measured. `late` lists the validity checks
+    that the load generator failed under the default limits.
     """
 
     cores: int | None
@@ -308,25 +323,30 @@ class Busy:
     late: tuple[Gate, ...]
     generator_cores: float | None = None
     full_after_fault_s: int = 0
-    """Seconds after the first fault in which a generator exceeded its CPU limit."""
+    """Number of seconds, after the first fault, in which a load generator exceeded its
+    CPU limit.
+    """
 
     @property
     def has_others(self) -> bool:
-        """True if other programs used a significant share."""
+        """True if other programs used at least OTHERS_SHARE of the machine's cores."""
         if self.cores is None or self.other_cores is None:
             return False
         return self.other_cores >= OTHERS_SHARE * self.cores
 
     @property
     def is_busy(self) -> bool:
-        """True if the load on the machine affected the figures."""
+        """True if other programs or an overloaded generator may have skewed results."""
         return self.has_others or bool(self.late)
 
 
 def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
-    """Return the machine's load in a trial. `measured` is the baseline's operations."""
+    """Return how busy the machine was in a trial. `measured` holds the operations of
+    the measured phase before any fault.
+    """
     missed = [g for g in gates(raw, measured, phases, USUAL) if not g.holds]
-    # gates with `words` are interruptions
+    # Only the check for an interrupted trial sets `words`. Leave it out, because an
+    # interruption says nothing about machine load.
     late = tuple(gate for gate in missed if not gate.words)
     full = {
         line["second"]
@@ -359,10 +379,11 @@ def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
 
 @dataclass(frozen=True, slots=True)
 class PlaceResult:
-    """The results of one site's customers.
+    """The results for the customers at one geographic site.
 
-    Latencies are from the baseline, and None with too few samples. `after_fault` counts
-    the sessions from the first fault on, and `served_after` those that fully succeeded.
+    Latencies are from before any fault, and are None with too few samples.
+    `after_fault` counts the sessions from the first fault on. `served_after` counts how
+    many of those sessions fully succeeded.
     """
 
     name: str
@@ -416,8 +437,10 @@ JOURNEY = "a buyer's whole session"
 
 @dataclass(frozen=True, slots=True)
 class OperationResult:
-    """The results of one operation in the baseline. Latency counts from the intended
-    start; timeouts count in full, and failed operations are excluded.
+    """The results for one kind of operation in the measured phase before any fault.
+
+    Latency counts from the scheduled start. Timed-out operations count with their full
+    duration, and failed operations are left out of the latency.
     """
 
     operation: str
@@ -434,8 +457,9 @@ class OperationResult:
 
 @dataclass(frozen=True, slots=True)
 class TrialResult:
-    """The results of one trial. `orders` is None if they could not be read back: then
-    it is unknown whether any were lost."""
+    """The results of one trial. `orders` is None if the stored orders could not be read
+    back from the target; it is then unknown whether any were lost.
+    """
 
     number: int
     seed: int
@@ -465,7 +489,7 @@ class TrialResult:
 
     @property
     def is_valid(self) -> bool:
-        """True if every validity gate holds."""
+        """True if the trial passed every validity check."""
         return all(gate.holds for gate in self.gates)
 
     @property
@@ -475,12 +499,16 @@ class TrialResult:
 
     @property
     def passes(self) -> bool:
-        """True if no check failed; a missing audit counts as failed."""
+        """True if no correctness check failed. In a complete trial, being unable to
+        read back the stored orders counts as a failure.
+        """
         return all(c.passed is not False for c in self.checks)
 
 
 def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult:
-    """Compute one trial's results; `scenario` is the trial's own."""
+    """Compute one trial's results. `scenario` must be the scenario of this trial, with
+    its rate and faults, not that of the whole run.
+    """
     phases = scenario.phases
     baseline = in_phase(raw.records, scenario, "baseline")
     orders = chosen(baseline, lambda record: record.operation == "place_order")
@@ -532,7 +560,9 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
 def in_phase(
     records: Sequence[Record], scenario: Scenario, phase: str
 ) -> Sequence[Record]:
-    """Return the uninterrupted operations whose intended start lies in a phase."""
+    """Return the operations that were scheduled to start in `phase`, except those that
+    were cancelled because the run was stopped.
+    """
     phases = scenario.phases
     return chosen(
         records,
@@ -594,8 +624,8 @@ class _Visit:
 
 
 def _journey(records: Sequence[Record], baseline: Sequence[Record]) -> OperationResult:
-    """Return the total latency, without think times, of the buying sessions that
-    arrived in the baseline.
+    """Summarize the total latency of each client session that placed an order, without
+    think times. Only sessions whose first step is in `baseline` count.
     """
     visits = {record.session: _Visit() for record in baseline if record.step == 0}
     for record in records:
@@ -661,9 +691,10 @@ def _share_ok(records: Sequence[Record]) -> float:
 
 
 def _no_audit(raw: RawTrial) -> list[Check]:
-    """Return the check for a missing audit, which fails unless the trial was
-    interrupted.
+    """Return the check result for a trial whose stored orders were not read back. The
+    check fails, unless the trial was interrupted.
     """
     reason = str(raw.facts.get("audit_error") or "no audit was kept")
-    is_torn = "interrupted_s" in raw.facts  # the audit was not attempted
+    # An interrupted trial may never have tried to read the orders.
+    is_torn = "interrupted_s" in raw.facts
     return [Check("orders read back", None if is_torn else False, reason)]
