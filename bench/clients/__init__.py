@@ -1,1 +1,1 @@
-"""Clients for both backends, the web API and JSON-RPC, behind one interface."""
+"""Benchmark clients for the centralized shop (HTTP) and the chain (JSON-RPC)."""

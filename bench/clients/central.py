@@ -1,16 +1,17 @@
-"""The adapter for the centralized shop's web API, which it uses as a browser would.
+"""The benchmark's client for the centralized shop, which uses its API like a browser.
 
 One request places and pays for an order. The order's reference is also its idempotency
-key, so a retry returns the first order. An acknowledged order is as durable as the
-topology's descriptor states. Accounts are provisioned before the load and stay signed
-in, so no latency includes password hashing.
+key, so a retry returns the first order. The durability of an acknowledged order is
+stated in the topology's descriptor. Accounts are created before the load and stay
+signed in, so no measured latency includes password hashing.
 
 In topologies with edge servers, customers belong to regions and find the nearest edge
-through DNS. With two load balancers, they fail over to the other address. A request
-that is shed is resent after its `Retry-After`, as in the chain's client.
+server through DNS. With two load balancers, customers fail over to the other address. A
+request that an overloaded shop rejects is resent after its `Retry-After` delay, as the
+chain's client does too.
 
-A remote shop may already hold orders, so every trial creates new accounts and the audit
-ignores older orders.
+A remote shop may already hold orders. Every trial therefore creates new accounts, and
+the final check of the stored orders ignores older orders.
 """
 
 import asyncio
@@ -37,7 +38,7 @@ from chandlery.bench.workload.scenario import WRITES, Session, sealed_address
 from chandlery.common.dns import TIMEOUT_S, resolve
 from chandlery.common.documents import Unreadable, read_json
 
-PROVISION_PAGE = 1_000  # accounts per request
+PROVISION_PAGE = 1_000  # Number of accounts to create or sign in with one request.
 RENEWED_AFTER_S = 6 * 3600.0
 RETRY_S = 60.0
 
@@ -45,13 +46,14 @@ Ask = Callable[[dict[str, Any]], Awaitable[Any]]
 CATCH_UP_S = 20.0
 PAUSE_S = 0.5
 AUDIT_PAGE = 5_000
-# Topologies with a cache serve a catalogue that is at most 2 s old.
+# Seconds to wait for a cached catalogue to expire; the shop caches it for at most 2 s.
 CATALOGUE_AGE_S = 2.5
 SIGNED_OUT = "not_signed_in"
 # A request that is refused for one of these reasons had no effect and may be resent. An
-# earlier attempt may still have had one.
+# earlier attempt at the same operation may still have had an effect.
 NOTHING_DONE = {"overloaded", "database_unavailable", "too_many_attempts"}
-# The gateway got no answer from its backend: the request may have had an effect.
+# Statuses with which a proxy reports that its backend did not answer properly. The
+# request may still have had an effect.
 GATEWAY_STATUSES = {502, 504}
 SHED = "overloaded"
 
@@ -70,7 +72,7 @@ class SignedIn:
         self._renewing = asyncio.Lock()
         self._keeping: asyncio.Task[None] | None = None
         self.numbers: dict[str, int] = {}
-        """The customer number of each of the shop's account numbers."""
+        """Maps the shop's account id to the benchmark's customer number."""
 
     async def create(self, customers: int, progress: Progress) -> None:
         """Make accounts with a delivery address, and keep them signed in."""
@@ -86,11 +88,14 @@ class SignedIn:
         return self._headers[customer]
 
     async def renew(self, customer: int, refused: Mapping[str, str]) -> None:
-        """Sign in a customer whose headers were `refused`, together with the rest of
-        that provisioning page. Raises BenchError if the shop refuses.
+        """Sign a customer in again after the shop rejected the headers in `refused`.
+        All accounts that were created in the same request are renewed too. Raises
+        BenchError if the shop refuses.
         """
         async with self._renewing:
-            if self._headers[customer] is refused:  # otherwise they are already renewed
+            # If the headers have changed, another task has already signed this customer
+            # in again.
+            if self._headers[customer] is refused:
                 await self._renew_page(customer - customer % PROVISION_PAGE)
 
     async def close(self) -> None:
@@ -110,13 +115,16 @@ class SignedIn:
                     for first in range(0, len(self._headers), PROVISION_PAGE):
                         await self._renew_page(first)
             except BenchError:
-                wait_s = RETRY_S  # a component of the shop may be down
+                # Retry soon, because a component of the shop may be down only briefly.
+                wait_s = RETRY_S
 
     async def _renew_page(self, first: int) -> None:
         await self._sign_in(first, min(PROVISION_PAGE, len(self._headers) - first))
 
     async def _sign_in(self, first: int, count: int, **fields: str) -> None:
-        """Create login sessions for these customers, keeping existing accounts."""
+        """Sign in `count` customers, starting with customer number `first`. Accounts
+        that do not exist yet are created.
+        """
         body = {"prefix": f"{self._prefix}{first}-", "count": count, **fields}
         accounts = (await self._ask(body))["accounts"]
         self.numbers.update(
@@ -134,12 +142,12 @@ class _Known:
 
 
 class Names:
-    """A DNS resolver for all regions. Every edge server listens on `port`.
+    """A DNS resolver that finds each region's nearest edge server, as a browser would.
 
-    Each customer queries from an address in its region's network and finds the nearest
-    edge as a browser would. Records are cached only for their TTL, because the time
-    until customers leave a failed edge is part of the measurement. If no name server
-    responds, the last record is used, as in browsers.
+    Each customer queries from an address in the network of the customer's region. Every
+    edge server listens on `port`. Records are cached only for their TTL, because the
+    time until customers stop using a failed edge server is part of the measurement. If
+    no name server responds, the last record is used, as in browsers.
     """
 
     def __init__(self, dns: dict[str, Any], port: int) -> None:
@@ -153,7 +161,7 @@ class Names:
         self._port = port
 
     async def base_url(self, customer: int) -> str | None:
-        """Return the URL of a customer's edge, or None if the name never resolved."""
+        """Return the URL of a customer's edge server, or None if DNS never answered."""
         address = await self.address(customer % len(self._sources))
         return None if address is None else f"http://{address}:{self._port}"
 
@@ -190,8 +198,8 @@ async def read_copies(
     """Return the state of each database replica that is reachable and up to date.
 
     `ask` returns the body of /admin/copies, or None if the shop has no replicas.
-    Standbys replay the log with a delay, and a restarted node must catch up, so each
-    gets `catch_up_s` to reach the position that the primary first reported.
+    Replicas can lag behind the primary, especially after a restart. They therefore get
+    `catch_up_s` seconds to reach the log position that the primary reported first.
     """
     deadline_s = time.monotonic() + catch_up_s
     wanted: int | None = None
@@ -216,14 +224,14 @@ async def read_copies(
 
 
 def _witness(name: str, copy: dict[str, Any]) -> Witness:
-    """Return a replica's state without its log position, which also advances with
-    PostgreSQL's internal writes.
+    """Return a replica's order count and digest, for comparison with other replicas.
+    The log position is left out, because PostgreSQL's internal writes advance it too.
     """
     return Witness(name, copy["orders"], "the end of the log", str(copy["digest"]))
 
 
 class CentralAdapter:
-    """A client of one centralized topology."""
+    """A benchmark client for one deployment of the centralized shop."""
 
     reads = "server"
 
@@ -260,7 +268,9 @@ class CentralAdapter:
         self._escrow_before = 0
 
     async def open(self) -> None:
-        """Connect; existing orders are noted for the audit."""
+        """Connect, and record the shop's existing orders and escrow balance, so that
+        `audit` can exclude them.
+        """
         await self._http.open()
         async for page in self._orders_after(0):
             self._orders_before = int(page[-1]["id"])
@@ -273,7 +283,7 @@ class CentralAdapter:
         await self._http.close()
 
     async def catalogue(self) -> Sequence[Design]:
-        """Return the designs on sale, and record the current stock for the audit."""
+        """Return the designs on sale, and record the initial stock for `audit`."""
         body = await self._settled_catalogue()
         self._designs = sorted(
             (
@@ -302,7 +312,9 @@ class CentralAdapter:
         return dict(self._customers)
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Use customers whom other clients signed in."""
+        """Take over the account-to-customer mapping from other client instances, so
+        that `audit` recognises their orders.
+        """
         self._customers = dict(accounts)
 
     async def perform(self, operation: Operation) -> Answer:
@@ -313,7 +325,8 @@ class CentralAdapter:
                 reply = await self._request(operation)
                 if reply.retry_after_s is None or reply.reason != SHED:
                     break
-                # The jitter keeps clients from returning at the same moment.
+                # Add random jitter, so that clients do not all retry at the same
+                # moment.
                 await asyncio.sleep(reply.retry_after_s * random.uniform(1, 2))
         except RequestFailed as broken:
             return broken.answer(is_write)
@@ -336,9 +349,10 @@ class CentralAdapter:
         return await self._request_at(operation, at)
 
     async def _balancers_for(self, customer: int) -> list[str]:
-        """Return the balancers' URLs in a customer's order of preference."""
+        """Return the load balancers' URLs in the order that a customer tries them."""
         names = list(self._balancers)
-        # With sites the nearest is listed first; otherwise customers are spread evenly.
+        # With geographic sites, the first load balancer is the nearest one, so use it.
+        # Without sites, spread the customers evenly over the load balancers.
         first = names[0 if self._entrances else customer % len(names)]
         if self._names is not None:
             hosts: dict[str, str] = self._admin["dns"]["balancers"]
@@ -402,10 +416,11 @@ class CentralAdapter:
         }
 
     async def audit(self) -> Audit:
-        """Read every order from the primary, the ledger's escrow, and the stock.
+        """Read all new orders, the escrow balance and the stock from the shop.
 
-        An overloaded shop may still commit orders whose clients have timed out. Raises
-        BenchError if the escrow changed during the reads, so that the caller retries.
+        An overloaded shop may still be committing orders whose clients have timed out.
+        If the escrow balance changes during the reads, BenchError is raised so that the
+        caller retries.
         """
         escrow = await self._escrow()
         orders = [
@@ -434,8 +449,8 @@ class CentralAdapter:
     async def _settled_catalogue(self) -> Any:
         """Return the current catalogue, never a stale copy from a standby or a cache.
 
-        The request waits for cached copies to expire and asks for read-your-writes
-        consistency. Raises BenchError if no primary responds.
+        This waits for cached copies to expire, and then requests read-your-writes
+        consistency. Raises BenchError if no primary database responds.
         """
         if self._is_cached:
             await asyncio.sleep(CATALOGUE_AGE_S)
@@ -446,7 +461,7 @@ class CentralAdapter:
         return _body(reply)
 
     async def _orders_after(self, number: int) -> AsyncIterator[list[dict[str, Any]]]:
-        """Yield the orders above `number` in ascending order, in non-empty pages."""
+        """Yield non-empty pages of the orders with ids above `number`, oldest first."""
         after: int | None = number
         while after is not None:
             path = f"/admin/orders?after={after}&limit={AUDIT_PAGE}"
@@ -456,7 +471,7 @@ class CentralAdapter:
             after = page["next_after"]
 
     def observations(self) -> list[dict[str, Any]]:
-        """Return no records, because this client observes only its operations."""
+        """Return [], because this client collects no extra data such as blocks."""
         return []
 
     def _fact(self, order: dict[str, Any]) -> OrderFact:
@@ -489,14 +504,15 @@ def _ok(operation: Operation, reply: Reply) -> Answer:
 
 
 def _refused(reply: Reply, is_write: bool) -> Answer:
-    """Classify a refusal by whether it may have had an effect and may be retried. The
-    load generator combines the outcomes of all attempts.
+    """Classify an error response by whether the request may have had an effect, and
+    whether it may be retried. The result describes this attempt only.
     """
     reason = reply.reason
     if reason == "outcome_unknown" or reply.status in GATEWAY_STATUSES:
         outcome = Outcome.UNKNOWN if is_write else Outcome.FAILED
         return Answer(outcome, retryable=True, error=reason)
-    # Any other 503 means that the load balancer had no healthy server.
+    # A 503 with any other reason means that the load balancer had no healthy server.
+    # The request then had no effect either, and may be retried.
     again = reason in NOTHING_DONE or reply.status == 503
     # A success status without a valid body leaves the outcome unknown.
     unclear = (reply.status >= 500 or reply.status < 300) and not again

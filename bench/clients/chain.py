@@ -1,13 +1,13 @@
-"""The adapter for the shop on a chain. It sends transactions and awaits finality.
+"""The benchmark's client for the shop on a blockchain.
 
-An order is acknowledged only when a final block contains it and its receipt reports
-success. A retry sends the same signed bytes to another node, so it cannot place a
-second order. Reads are either trusted from one node ("node") or verified by the
-clients' own gateway ("proof").
+An order counts as acknowledged only when a final block contains it and its receipt
+reports success. A retry sends the same signed bytes to another node, so it cannot place
+a second order. Reads are either trusted from one node (mode "node") or verified by a
+local `chandlery gateway` process (mode "proof").
 
-Before the load, each customer gets an account, a delivery address, pre-signed orders
-and a transfer from the funded accounts in the network's folder. No latency includes
-this provisioning; its duration is reported separately.
+Before the load, each customer gets an account, a delivery address, pre-signed orders,
+and money from the funded accounts in the network's folder. No measured latency includes
+this preparation; its duration is reported separately.
 """
 
 import asyncio
@@ -66,11 +66,11 @@ PERMANENT_ERRORS = (
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """The URL and process id of the clients' verifying gateway.
+    """The URL and process id of `chandlery gateway`, a client-side JSON-RPC proxy.
 
-    `chandlery gateway` runs on the client's machine, verifies the nodes' responses and
-    fails over between nodes (`validators-4-proven`). Its CPU time is attributed to the
-    clients, not to the shop.
+    The proxy verifies the nodes' responses and fails over between nodes. Targets such
+    as `validators-4-proven` use it. Its CPU time is attributed to the clients, not to
+    the shop.
     """
 
     url: str
@@ -78,13 +78,13 @@ class Gateway:
 
 
 def read_gateway(folder: Path) -> Gateway | None:
-    """Return the gateway that a target's folder names, or None if it has none."""
+    """Return the verifying proxy described in `folder`/gateway.json, or None."""
     path = folder / GATEWAY
     return Gateway(**read_json(path)) if path.exists() else None
 
 
 class GatewayMeter:
-    """A sampler that records the gateway's CPU time every second."""
+    """Records the CPU time of the `chandlery gateway` process every second."""
 
     def __init__(self, gateway: Gateway | None) -> None:
         self._gateway = gateway
@@ -92,7 +92,7 @@ class GatewayMeter:
         self.samples: list[dict[str, Any]] = []
 
     def open(self) -> None:
-        """Start sampling, if there is a gateway."""
+        """Start sampling CPU time, if the target uses a verifying proxy."""
         if self._gateway is not None:
             self._task = asyncio.create_task(self._sample(self._gateway.pid))
 
@@ -127,13 +127,14 @@ class ChainAdapter:
     ) -> None:
         self._asks_first = asks_first
         self._every = Nodes(urls, client)
-        # Customers use the gateway if there is one. Audits always query every node.
+        # Customers' requests go through the verifying proxy, if there is one. The final
+        # check of the orders always queries every node directly.
         self._nodes = self._every if gateway is None else Nodes([gateway.url], client)
         self.reads = "node" if gateway is None else "proof"
         self._verifying = GatewayMeter(gateway)
         self._components = list(components)
-        # Following the chain uses separate connections, so that receipts do not queue
-        # behind customers' requests under overload.
+        # Use a separate connection pool for fetching blocks and receipts, so that these
+        # requests do not queue behind customers' requests under overload.
         self._followed = self._nodes.apart()
         self._watcher = Watcher(self._followed)
         self._health = Health(self._followed)
@@ -147,7 +148,7 @@ class ChainAdapter:
         self._stock_before = 0
 
     async def open(self) -> None:
-        """Connect and follow the chain."""
+        """Connect to the nodes and start watching for new blocks."""
         await self._every.open()
         if self._nodes is not self._every:
             await self._nodes.open()
@@ -167,8 +168,8 @@ class ChainAdapter:
         await self._every.close()
 
     async def catalogue(self) -> Sequence[Design]:
-        """Return the designs on sale, and record the contract's orders, money and stock
-        as the baseline of the audit.
+        """Return the candle designs on sale. Also record the contract's order count,
+        money and stock, so that `audit` can report the changes since now.
         """
         height = await newest_height(self._every)
         await all_reach(self._every, height)
@@ -182,8 +183,9 @@ class ChainAdapter:
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: Progress
     ) -> dict[str, float]:
-        """Fund accounts, set their addresses, sign every planned order."""
-        # Nodes may lag after an earlier load, and each must know the customers.
+        """Fund the customers, set their addresses and pre-sign their orders."""
+        # Wait for nodes that still lag from an earlier load, because customers will use
+        # every node.
         await all_reach(self._every, await newest_height(self._every))
         fees = await read_fees(self._every)
         seed = self._shop.address + plan[0].steps[0].reference
@@ -214,14 +216,17 @@ class ChainAdapter:
         return dict(self._customers)
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Use customers whose wallets other clients hold."""
+        """Take over the account-to-customer mapping from other client instances, so
+        that `audit` recognises their orders.
+        """
         self._customers = dict(accounts)
         self._watcher.blocks.clear()
 
     async def perform(self, operation: Operation) -> Answer:
         """Make one attempt at an operation."""
         is_write = operation.step.operation in WRITES
-        # A retry goes to the next node, as the last one may have caused the failure.
+        # Send each retry to the next node, because the previous node may have caused
+        # the failure.
         own = 0 if self._asks_first else operation.session.customer
         home = own + operation.attempt - 1
         node = self._nodes.choose(home)
@@ -234,8 +239,9 @@ class ChainAdapter:
         except RpcRefusal as refusal:
             answer = Answer(Outcome.FAILED, retryable=True, error=str(refusal)[:120])
         if is_write and answer.outcome is Outcome.FAILED:
-            # No node accepted the transaction, but another session of this customer may
-            # still resend it.
+            # No node accepted this transaction. But if the customer has a later
+            # transaction, this one will be resent with it to fill the nonce gap, so it
+            # may still execute.
             step = operation.session, operation.position
             if self._accounts().is_waited_for(*step):
                 return replace(answer, outcome=Outcome.UNKNOWN)
@@ -271,7 +277,8 @@ class ChainAdapter:
                     return refused
                 if operation.accepted_ns is None:
                     operation.accepted_ns = time.monotonic_ns()
-            # Shielded, because the next attempt awaits the same future.
+            # Shield the future from this attempt's timeout, because the next attempt
+            # awaits it too.
             final = await asyncio.shield(future)
         self._resolve(session.customer, signed)
         return _answer(operation, final)
@@ -281,8 +288,9 @@ class ChainAdapter:
             self._watcher.forget(oldest)
 
     def _missing_at(self, node: int, customer: int, nonce: int) -> list[Signed]:
-        """Return the customer's earlier transactions that the node still needs, up to
-        one batch. Those that became final after their session gave up are skipped.
+        """Return the customer's transactions before `nonce` that `node` has not
+        accepted, at most one batch of them. Transactions that have become final
+        meanwhile are skipped.
         """
         missing = []
         for earlier in self._accounts().rebroadcast(customer, nonce, node):
@@ -293,9 +301,11 @@ class ChainAdapter:
         return missing[: BATCH_MAX - 1]
 
     async def _send(self, node: int, transactions: list[Signed]) -> Answer | None:
-        """Send a customer's transactions to a node in one request, and return an answer
-        only if the last one was refused. Separate requests would make each order wait
-        once more for every earlier order.
+        """Send a customer's transactions to a node in one request.
+
+        The last transaction is the current one. Return its error if the node refused
+        it, and otherwise None. Using one request saves a round trip for each earlier
+        transaction.
         """
         wallets = self._accounts()
         try:
@@ -319,8 +329,8 @@ class ChainAdapter:
         return Answer(Outcome.FAILED, retryable=not is_hopeless, error=words[:120])
 
     async def audit(self) -> Audit:
-        """Read the state of every node at one height, and then the orders, money and
-        stock from the nodes that agree.
+        """Compare all nodes at one block height. Then read the orders, money and stock
+        from the largest group of nodes that agree.
         """
         height = await audit.read_height(self._every, self._watcher.shown)
         witnesses = await audit.read_witnesses(
@@ -345,8 +355,8 @@ class ChainAdapter:
         )
 
     def observations(self) -> list[dict[str, Any]]:
-        """Return the blocks of the load, the number of re-signed transactions and the
-        gateway's CPU samples.
+        """Return the blocks seen during the load, the number of transactions that had
+        to be signed again, and CPU samples of the verifying proxy.
         """
         anew = 0 if self._wallets is None else self._wallets.signed_anew
         spent = self._verifying.samples
@@ -373,15 +383,18 @@ def _answer(operation: Operation, final: FinalTransaction) -> Answer:
     return Answer(Outcome.OK, order=str(order), amount=total, final_ns=final.final_ns)
 
 
-FEE_HEADROOM = 50  # times the initial gas price, which rises when blocks fill up
+# The maximum fee is this many times the initial gas price, because the gas price rises
+# when blocks are full.
+FEE_HEADROOM = 50
 PURSE_WEI = 5 * 10**18
 FINAL_TIMEOUT_S = 120.0
-PROVISION_BATCH = 200  # maximum number of provisioning transactions in flight
+# Maximum number of setup transactions, such as funding transfers, in flight at a time.
+PROVISION_BATCH = 200
 
 
 @dataclass(frozen=True, slots=True)
 class Chain:
-    """The nodes, block watcher and contract that provisioning uses."""
+    """The nodes, block watcher and contract needed to set up customers."""
 
     nodes: Nodes
     watcher: Watcher
@@ -396,7 +409,8 @@ async def read_fees(nodes: Nodes) -> Fees:
     if "baseFeePerGas" not in newest:  # the chain predates the London fork
         return Fees(chain_id, price, None)
     priority = int(await nodes.anywhere("eth_maxPriorityFeePerGas"), 16)
-    # Some nodes suggest a tip even if gas is free; no tip may exceed the fee.
+    # Cap the priority fee at the maximum fee. Some nodes suggest a priority fee even
+    # when gas is free.
     most = price * FEE_HEADROOM
     return Fees(chain_id, most, min(priority, most))
 

@@ -1,22 +1,23 @@
-"""The customers' wallets, their calls to the shop's contract, and the audit.
+"""The customers' wallets, their calls to the shop's contract, and the final audit.
 
 An account's transactions must be sent in nonce order. The schedule determines the
 nonces in advance, so orders are signed before the load. If a customer leaves early and
-skips some, later ones are re-signed on demand, and their count and CPU time are
-recorded. With each new transaction, the wallet resends the pending ones that this node
-has not accepted, because the node that had them may have crashed. A transaction that no
-node ever accepted is abandoned and its nonce is reused.
+skips a transaction, the later ones are signed again on demand. The number and CPU time
+of these signatures are recorded. With each new transaction, the wallet also sends its
+pending transactions that the chosen node has not accepted, because the node that had
+them may have crashed. A transaction that no node ever accepted is abandoned, and its
+nonce is reused.
 
 Transactions follow EIP-1559, or EIP-155 on chains before London. Keys are derived from
 a seed and must never hold real money. Signatures are deterministic (RFC 6979), so equal
 seeds give equal bytes.
 
-The audit reads orders from the OrderPlaced events and their status from contract
-storage, so that each confirms the other. It reads everything at one height, because an
-overloaded chain is still processing pending transactions. That is the highest height
-that any node has reported, since a restarted node may lag. Each node is given time to
-reach it and is queried separately. Orders and money are then read from the nodes that
-agree on the block hash.
+The audit reads the orders back after the load. It compares the OrderPlaced events with
+the orders in contract storage. Everything is read at one block height, because an
+overloaded chain is still processing pending transactions. The audit uses the highest
+height that any node has reported, because a restarted node may lag. Each node is given
+time to reach that height and is queried separately. Orders and money are then read from
+the nodes that agree on the block hash.
 """
 
 import asyncio
@@ -53,17 +54,18 @@ from chandlery.shop_contract.artifact import (
 
 DYNAMIC_FEE_TYPE = b"\x02"
 TRANSFER_GAS = 21_000
-SIGNED_AHEAD_MAX = 100_000  # pre-signed orders, about 1 kB each
+# Maximum number of transactions to sign before the load; each takes about 1 kB of
+# memory.
+SIGNED_AHEAD_MAX = 100_000
 FINAL_KEPT_MAX = 10_000
 Items = Sequence[int | bytes | list[bytes]]  # a transaction's RLP fields
 
 
 @dataclass(frozen=True, slots=True)
 class Fees:
-    """Fee limits of a transaction, in wei, and the chain id.
+    """The chain id and the fee limits, in wei, for signing transactions.
 
-    Without a `priority_fee` the chain has no base fee either: `max_fee` is the gas
-    price.
+    `priority_fee` is None on a chain without EIP-1559. `max_fee` is then the gas price.
     """
 
     chain_id: int
@@ -97,7 +99,8 @@ class Account:
     def sign(self, fees: Fees, nonce: int, call: "Call") -> Signed:
         """Sign one transaction."""
         what: Items = [fees.max_fee, call.gas, call.to, call.value, call.data]
-        # EIP-155 signs the chain id and also encodes it in v.
+        # Legacy transaction (EIP-155): the chain id is part of the signed payload, and
+        # is also encoded in the signature's v value.
         if fees.priority_fee is None:
             payload = _encode([nonce, *what, fees.chain_id, 0, 0])
             parity, r, s = self._signature(payload)
@@ -133,7 +136,8 @@ def _encode(fields: Items) -> bytes:
     )
 
 
-Key = tuple[int, int]  # session number, position of the step
+# Identifies a step by its session number and its index within the session.
+Key = tuple[int, int]
 MakeCall = Callable[[Session, int], Call]
 
 
@@ -167,7 +171,9 @@ class Wallets:
         self._next_nonce = list(nonces)
 
     def sign_next(self, customer: int, call: Call) -> Signed:
-        """Sign one transaction with the next nonce, outside the schedule."""
+        """Sign a transaction that is not in the load's schedule, using the customer's
+        next nonce.
+        """
         signed = self._sign(customer, self._next_nonce[customer], call)
         self._next_nonce[customer] += 1
         return signed
@@ -177,8 +183,9 @@ class Wallets:
     ) -> None:
         """Sign the first SIGNED_AHEAD_MAX scheduled transactions in advance.
 
-        They get the nonces that they will have if all succeed immediately. Nonces
-        follow due times, because a customer's later session may order first.
+        Each transaction gets the nonce that it will need if every operation succeeds
+        immediately. Nonces are assigned by the scheduled time of each step, not by
+        session, because a customer's sessions can overlap.
         """
         planned = (
             (due_s, session, position)
@@ -197,7 +204,9 @@ class Wallets:
     def transaction(
         self, session: Session, position: int, make_call: MakeCall
     ) -> Signed:
-        """Return a step's signed transaction, which is the same for every attempt."""
+        """Return the signed transaction for a session's step. Retries of the step get
+        the same transaction.
+        """
         key = (session.number, position)
         if key in self._used:
             return self._used[key]
@@ -216,8 +225,9 @@ class Wallets:
 
     @contextmanager
     def attempt(self, signed: Signed) -> Iterator[None]:
-        """Reserve a transaction's nonce during an attempt, so that another session of
-        the customer cannot reuse it before a node has accepted the transaction.
+        """Reserve a transaction's nonce while the transaction is being sent. Otherwise
+        another session of the same customer could treat the nonce as unused and take
+        it.
         """
         self._under_way[signed.digest] += 1
         try:
@@ -228,14 +238,18 @@ class Wallets:
                 del self._under_way[signed.digest]
 
     def sent(self, signed: Signed, node: int | None = None) -> None:
-        """Record that `node` accepted a transaction. None means that one may have."""
+        """Record that `node` accepted a transaction. Pass None if the transaction was
+        sent but it is unknown whether any node accepted it.
+        """
         accepted = self._sent.setdefault(signed.digest, set())
         if node is not None:
             accepted.add(node)
 
     def resolved(self, customer: int, signed: Signed) -> str | None:
-        """Record that a transaction is final or never will be. Beyond FINAL_KEPT_MAX
-        such records, evict the oldest and return its hash.
+        """Record that a transaction is final or never will be.
+
+        Only the last FINAL_KEPT_MAX such transactions are remembered. If this call
+        evicts the oldest one, its hash is returned.
         """
         if self._unresolved[customer].pop(signed.nonce, None) is not None:
             self._final.append(signed.digest)
@@ -251,16 +265,17 @@ class Wallets:
     def rebroadcast(
         self, customer: int, before_nonce: int, node: int | None = None
     ) -> list[Signed]:
-        """Return the customer's pending transactions that `node` has not accepted, in
-        nonce order. Without a node, return all that precede `before_nonce`.
+        """Return the customer's pending transactions below `before_nonce`, in nonce
+        order. If `node` is given, leave out those that the node has already accepted.
         """
         waiting = self._unresolved[customer]
         earlier = [waiting[nonce] for nonce in sorted(waiting) if nonce < before_nonce]
         return [one for one in earlier if node not in self._sent.get(one.digest, ())]
 
     def is_waited_for(self, session: Session, position: int) -> bool:
-        """Return whether a later transaction of the customer depends on this step's
-        nonce, and will therefore resend this step's transaction.
+        """Return whether this step's transaction is pending and the customer has
+        another with a higher nonce. If so, this step's transaction will be resent with
+        the later one.
         """
         signed = self._used.get((session.number, position))
         waiting = self._unresolved[session.customer]
@@ -271,13 +286,16 @@ class Wallets:
         )
 
     def _give_up_unsent(self, customer: int) -> None:
-        """Release the last nonces if their transactions certainly reached no node."""
+        """Free a customer's highest nonces for reuse, if their transactions certainly
+        reached no node.
+        """
         waiting = self._unresolved[customer]
         while last := waiting.get(self._next_nonce[customer] - 1):
             if last.digest in self._sent or last.digest in self._under_way:
                 return
             del waiting[last.nonce]
-            # If its session retries, the step gets a new nonce.
+            # Forget the transaction, so that a retry of its step is signed with a new
+            # nonce.
             self._used.pop(self._keys.pop(last.digest), None)
             self._next_nonce[customer] = last.nonce
 
@@ -292,7 +310,8 @@ class Wallets:
 ORDERS_A_PAGE = 64
 GAS_MARGIN = 1.3
 
-View = tuple[str, tuple[Any, ...]]  # a call's method and parameters
+# The JSON-RPC method and parameters of a read-only contract call.
+View = tuple[str, tuple[Any, ...]]
 LOG_SPAN_BLOCKS = 500
 NO_DIGEST = ""
 KEYED_VIEWS = {
@@ -300,16 +319,18 @@ KEYED_VIEWS = {
     for function, key in (("order", 0), ("profile", bytes(20)))
 }
 PLACE = encode_call("place", 0, 0, 0, 0, 0, bytes(32), b"")
-"""A template for the call data of orders, which differ only in the first six words.
-Under heavy load most orders are signed on demand, and the ABI encoder would take longer
-than the signature.
+"""A template for the call data of an order; only its first six 32-byte words vary.
+
+The template avoids the ABI encoder, which takes longer than signing. That matters under
+heavy load, when most orders are encoded and signed during the measurement.
 """
 PLACED = "0x" + event_topic("OrderPlaced").hex()
-TOTAL_DIGITS = slice(2 + 4 * 64, 2 + 5 * 64)  # the fifth word of the event's data
+# The hex digits of the order total: the fifth word in the OrderPlaced event's data.
+TOTAL_DIGITS = slice(2 + 4 * 64, 2 + 5 * 64)
 
 
 class Shop:
-    """One deployed contract. `gas` holds a limit per function, set by estimates."""
+    """The deployed shop contract. `gas` maps function names to their gas limits."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -317,24 +338,27 @@ class Shop:
         self.designs: list[Design] = []
         self.names = self.view("catalogue")  # the call that reads the product options
         self.shelves: list[View] = []  # the calls that read all prices and stock
-        self.look = Batch([self.names])  # all calls of one catalogue read
+        # The batch of all calls needed to display the catalogue.
+        self.look = Batch([self.names])
         self.stock = 0
         self.gas = {"place": 1_000_000, "set_profile": 300_000}
 
     def view(self, function: str, *arguments: object) -> View:
-        """Return the eth_call of a view function at the latest block, for a batch."""
+        """Build the eth_call request for a read-only contract function."""
         data = "0x" + encode_call(function, *arguments).hex()
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
     def view_of(self, function: str, key: int) -> View:
-        """Return the eth_call of a view that takes one number or address, bypassing the
-        ABI encoder.
+        """Build the eth_call request for a read-only contract function whose one
+        argument is a number or an address. This is faster than using the ABI encoder.
         """
         data = f"{KEYED_VIEWS[function]}{key:064x}"
         return "eth_call", ({"to": self.address, "data": data}, "latest")
 
     def read(self, function: str, result: Any) -> Any:
-        """Decode what a view returned; BenchError if it returned nothing."""
+        """Decode the result of a read-only contract call. Raises BenchError if the
+        result is empty.
+        """
         if not isinstance(result, str) or result == "0x":
             raise BenchError(
                 f"the contract at {self.address} does not answer {function}: {result}; "
@@ -343,8 +367,10 @@ class Shop:
         return decode_result(function, bytes.fromhex(result[2:]))
 
     def take_shelves(self, shelves: Sequence[list[dict[str, int]]], scents: int) -> int:
-        """Store designs, prices and stock from the contract's answers; returns the
-        lowest stock."""
+        """Store the designs, prices and stock from the results of the contract's
+        `shelf` function, one result per candle shape. Return the lowest stock of any
+        design.
+        """
         self.designs = [
             Design(shape, index // scents, index % scents, sku["price"])
             for shape, shelf in enumerate(shelves)
@@ -358,7 +384,7 @@ class Shop:
         return min(stocks, default=0)
 
     def call_of(self, session: Session, position: int) -> Call:
-        """Return the contract call for a session's write step."""
+        """Build the contract call for a step that orders or changes an address."""
         step = session.steps[position]
         if step.operation == "change_address":
             return self.profile_call(sealed_address(session.number, position + 1))
@@ -392,9 +418,10 @@ def placed_of(log: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def order_in(logs: Sequence[dict[str, Any]]) -> tuple[int, int] | None:
-    """Return the number and total of the order in a receipt's logs.
+    """Return the id and total of the order in a receipt's logs, or None.
 
-    Only these two words are parsed. The audit decodes the whole event and compares.
+    Only these two values are parsed here. The whole event is decoded and checked after
+    the load.
     """
     for log in logs:
         if log["topics"][:1] == [PLACED]:
@@ -483,8 +510,8 @@ async def _placed_logs(nodes: Nodes, shop: Shop, first: int, last: int) -> list[
 def _fact(
     event: dict[str, Any], order: dict[str, Any], customers: dict[str, int]
 ) -> OrderFact:
-    """Combine an order's event and stored record. If they disagree, the amount is set
-    to -1, so that the audit's check of amounts fails.
+    """Combine an order's OrderPlaced event with its record in contract storage. If the
+    two disagree, the amount is set to -1, so that the later check of amounts fails.
     """
     agree = event["total"] == order["total"] and event["buyer"] == order["buyer"]
     return OrderFact(
@@ -524,8 +551,8 @@ async def read_shelves(nodes: Nodes, shop: Shop, height: int | None = None) -> i
 async def read_witnesses(
     nodes: Nodes, shop: Shop, components: list[str], height: int
 ) -> tuple[Witness, ...]:
-    """Return the state of every node at one height. A node that never reaches the
-    height is reported with the reason.
+    """Return each node's block hash and order count at one height. For a node that does
+    not reach the height, the entry holds the reason instead.
     """
     return tuple(
         await asyncio.gather(

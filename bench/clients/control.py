@@ -1,12 +1,13 @@
 """Queries a running target for its components' states, roles and resource use.
 
-The benchmark controls a target's processes only through the supervisor's control
-socket. A descriptor lists components and roles, but a database cluster's primary can
-change at any time. Only the Patroni agent that holds the lease responds with 200 on
-`/primary`; the agents' addresses are in the target's admin.json.
+The benchmark controls a target's processes only through the control socket of their
+supervisor. The target's descriptor lists components and roles, but cannot name the
+primary database, which can change at any time. The primary is found by asking the
+Patroni agents: only the agent that holds the leader lease responds with 200 on
+`/primary`. The agents' addresses are in the target's admin.json.
 
-Trials store samples of all counters, and `analysis.cost.used` computes the use between
-two samples.
+Trials store samples of all counters, and `analysis.cost.used` computes the resource use
+between two samples.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -29,14 +30,14 @@ __all__ = ["ComponentState", "Control", "ControlError"]
 
 
 class ControlError(BenchError):
-    """The supervisor did not answer, or refused."""
+    """The target's process supervisor did not answer a request, or refused it."""
 
 
 class Control(control.Control):
-    """A connection to one control socket. Requests are made one at a time."""
+    """A connection to a process supervisor, for one request at a time."""
 
     async def request(self, op: str, **fields: object) -> dict[str, Any]:
-        """Make one request and return its answer; ControlError if it is refused."""
+        """Send one request and return the response. Raises ControlError on failure."""
         try:
             return await super().request(op, **fields)
         except errors.ControlError as error:
@@ -85,7 +86,9 @@ async def sample(
     control: Control, **counters: Callable[[], Mapping[str, int]]
 ) -> dict[str, Any]:
     """Return each component's cumulative resource use, including exited processes.
-    `counters` supply further per-component counts. Raises ControlError.
+
+    Each function in `counters` returns an extra count per component, which is added to
+    the sample under its keyword. Raises ControlError.
     """
     components = [asdict(state) for state in await control.components()]
     for counter, read in counters.items():
@@ -108,7 +111,7 @@ def machine_use() -> dict[str, float]:
     for number, core in enumerate(times):
         if number in cores:
             waited_s = core.idle + getattr(core, "iowait", 0.0)
-            # Guest time is already included in user time.
+            # Linux already includes the time of virtual machine guests in user time.
             counted_twice_s = getattr(core, "guest", 0.0) + getattr(
                 core, "guest_nice", 0.0
             )

@@ -1,7 +1,8 @@
-"""Creates the client of a running target from its descriptor.
+"""Creates the benchmark client for a running target from the target's descriptor.
 
-The synthetic target's client is defined here and serves as a minimal example. With
-several sites, one composite client wraps a separate client for each site.
+This module also defines the client of the synthetic test target, which serves as a
+minimal example. With several geographic sites, one composite client wraps a separate
+client for each site.
 """
 
 import asyncio
@@ -36,7 +37,7 @@ from chandlery.common.documents import read_json
 
 
 class SyntheticAdapter:
-    """A client of the synthetic shop."""
+    """A client for the fake shop that is used to test the benchmark itself."""
 
     reads = "server"
 
@@ -48,7 +49,7 @@ class SyntheticAdapter:
         self._orders_before = 0
 
     async def open(self) -> None:
-        """Connect; existing orders are left out of the audit."""
+        """Connect, and count the existing orders so that `audit` can skip them."""
         await self._http.open()
         body = (await self._http.request("GET", "/audit")).body
         self._orders_before = len(body["orders"])
@@ -65,7 +66,7 @@ class SyntheticAdapter:
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: Progress
     ) -> dict[str, float]:
-        """Assign names, by which the audit recognises customers."""
+        """Give each customer an account name, which `audit` uses to match orders."""
         self._customers = {f"{self._prefix}{n}": n for n in range(customers)}
         return {}
 
@@ -74,7 +75,7 @@ class SyntheticAdapter:
         return dict(self._customers)
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Use customers that other clients provisioned."""
+        """Take over the account-to-customer mapping from other client instances."""
         self._customers = dict(accounts)
 
     async def perform(self, operation: Operation) -> Answer:
@@ -127,7 +128,7 @@ class SyntheticAdapter:
         return Audit(orders, held=None, stock_taken=None, stock_lowest=None)
 
     def observations(self) -> list[dict[str, Any]]:
-        """Return no records, because this client observes only its operations."""
+        """Return [], because this client collects no extra data such as blocks."""
         return []
 
 
@@ -158,7 +159,8 @@ def make_adapter(
         [endpoint.url for endpoint in descriptor.endpoints],
         [endpoint.component for endpoint in descriptor.endpoints],
         Shop(shop_address(folder)),
-        # The first account is the shop's owner, whose nonces must not be disturbed.
+        # Skip the first account. It is the shop owner's, and sending from it here could
+        # conflict with the owner's own nonces.
         read_funders(folder / "accounts.json")[1:],
         client,
         read_gateway(folder),
@@ -176,10 +178,11 @@ def shop_address(folder: Path) -> str:
 
 
 class CustomersAbroad:
-    """A composite client with one adapter per site and one for audits.
+    """A composite client for customers at several geographic sites.
 
-    Customers are assigned to sites round-robin, as in the schedule. Audits and the
-    trial's own reads use the auditor, which has no added network delay.
+    Each site has its own adapter, and customers are assigned to sites round-robin by
+    customer number. A further adapter, `auditor`, has no emulated network delay. It is
+    used for the benchmark's own reads, such as checking the stored orders.
     """
 
     def __init__(self, auditor: Adapter, places: Sequence[Adapter]) -> None:
@@ -188,7 +191,7 @@ class CustomersAbroad:
         self.reads = auditor.reads
 
     async def open(self) -> None:
-        """Open the auditor and every site's client."""
+        """Open the client of every site, and the client that checks stored orders."""
         await self._auditor.open()
         await asyncio.gather(*(place.open() for place in self._places))
 
@@ -205,8 +208,9 @@ class CustomersAbroad:
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: Progress
     ) -> dict[str, float]:
-        """Provision the sites in sequence, because they share the funding accounts and
-        their nonces.
+        """Create each site's customers, one site after another. Doing so concurrently
+        would cause nonce conflicts, because all sites are funded from the same
+        accounts.
         """
         figures: dict[str, float] = {}
         count = len(self._places)
@@ -223,7 +227,7 @@ class CustomersAbroad:
         return figures
 
     def accounts(self) -> dict[str, int]:
-        """Return the schedule's customer number for each account of every site."""
+        """Map the accounts of all sites to their global customer numbers."""
         count = len(self._places)
         return {
             name: customer_of(inside, site, count)
@@ -232,7 +236,7 @@ class CustomersAbroad:
         }
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Use customers whom other clients provisioned."""
+        """Take over the account-to-customer mapping from other client instances."""
         self._auditor.adopt(accounts)
 
     async def perform(self, operation: Operation) -> Answer:
@@ -250,11 +254,12 @@ class CustomersAbroad:
         return await self._auditor.audit()
 
     def observations(self) -> list[dict[str, Any]]:
-        """Return the auditor's observations and those specific to each site."""
+        """Return the extra data that the clients collected, such as blocks."""
         seen = [
             line
             for place in self._places
             for line in place.observations()
-            if "final_ns" not in line  # the auditor already records the blocks
+            # Skip block records; `self._auditor` has the same blocks.
+            if "final_ns" not in line
         ]
         return [*self._auditor.observations(), *seen]

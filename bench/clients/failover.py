@@ -1,7 +1,7 @@
 """Chooses among the addresses of a shop's load balancers, as a browser does.
 
-A browser keeps to one address of a name. When a connection is refused it tries the next
-address immediately, and it avoids an address that has failed for a while.
+A browser keeps using one of the addresses of a host name. When a connection is refused,
+it tries the next address immediately. It then avoids the failed address for a while.
 """
 
 import math
@@ -11,11 +11,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from chandlery.bench.clients.http import Reply, RequestFailed
 
 AVOID_S = 10.0
-"""Seconds for which an address that failed is tried last."""
+"""After an address fails, it is tried last for this many seconds."""
 
 
 class Failover:
-    """The addresses that have failed recently, shared by the clients of one site."""
+    """Sends requests to addresses that have not failed recently. All customers at one
+    site share one instance.
+    """
 
     def __init__(self) -> None:
         self._failed_at: dict[str, float] = {}
@@ -23,8 +25,11 @@ class Failover:
     async def request(
         self, urls: Sequence[str], send: Callable[[str], Awaitable[Reply]]
     ) -> Reply:
-        """Send to the first healthy one of `urls`. A request moves to the next address
-        only if it was certainly not sent; otherwise the caller's retry does."""
+        """Send a request to the first of `urls` that has not failed recently.
+
+        The next address is tried only if the request was certainly not sent. Other
+        failures are raised, and the caller decides whether to retry.
+        """
         *others, last = self._by_health(urls)
         for url in others:
             try:
@@ -43,6 +48,7 @@ class Failover:
     async def _send(self, url: str, send: Callable[[str], Awaitable[Reply]]) -> Reply:
         try:
             return await send(url)
-        except BaseException:  # including the cancellation at the attempt's timeout
+        # A timeout arrives as a cancellation, and must count as a failure too.
+        except BaseException:
             self._failed_at[url] = time.monotonic()
             raise

@@ -1,7 +1,8 @@
-"""The adapters' HTTP client, whose errors say whether a request may have been sent.
+"""The benchmark's HTTP client, whose errors say whether a request may have been sent.
 
 A request whose connection was refused had no effect. If the connection broke after the
-request was sent, it may have had one. Reads have no effect and can be repeated.
+request was sent, the request may have had an effect. Reads have no effect and can be
+repeated.
 """
 
 import asyncio
@@ -30,9 +31,11 @@ from chandlery.common.showing import shown_text, shown_url
 CONNECTIONS_MAX = 512
 LIFO_AFTER_S = 0.5
 BODY_BYTES_MAX = 64 << 20
-ERROR_TEXT_MAX = 240  # long enough for the reason at the end of a TLS error
+# Maximum length of an error text. TLS errors are long and give their reason at the end.
+ERROR_TEXT_MAX = 240
 HEADER_BYTES_MAX = 64 << 10
-GZIP_OR_ZLIB = 47  # wbits: zlib detects either header
+# The `wbits` value that makes zlib accept both gzip and zlib headers.
+GZIP_OR_ZLIB = 47
 KEPT_S = 30.0
 REPEATABLE = {"GET", "HEAD", "PUT", "DELETE", "OPTIONS"}
 NOT_IN_A_TARGET = re.compile(r"[^\x21-\x7e]")
@@ -104,7 +107,7 @@ class Transport(Protocol):
 
 
 class Aiohttp:
-    """The reference transport: aiohttp."""
+    """The default HTTP transport, based on aiohttp."""
 
     def __init__(self) -> None:
         self._session = aiohttp.ClientSession(
@@ -129,7 +132,7 @@ class Aiohttp:
         return Response(response.status, dict(response.headers), raw)
 
     async def close(self) -> None:
-        """Close the pool."""
+        """Close all connections."""
         await self._session.close()
 
 
@@ -163,11 +166,11 @@ class ConnectionLost(ConnectionError):
 
 
 class Connection(asyncio.Protocol):
-    """A connection to one server. `may_be_kept` says whether it can be reused.
+    """An HTTP connection to one server. `may_be_kept` says whether it can be reused.
 
-    Responses are complete, or the request fails with `ConnectionLost`. After any error,
-    or if a response was not awaited to its end, the connection is closed and never
-    reused. One request at a time, no pipelining. Source: RFC 9112.
+    A request either gets a complete response or fails with `ConnectionLost`. After an
+    error or a cancelled request, the connection is closed and never reused. There is
+    one request at a time, without pipelining. Source: RFC 9112.
     """
 
     def __init__(self) -> None:
@@ -184,8 +187,9 @@ class Connection(asyncio.Protocol):
         self.idle_since_s = 0.0
 
     async def exchange(self, request: bytes) -> Response:
-        """Send one request and wait for its response, or ConnectionLost. Cancelling
-        closes the connection."""
+        """Send one request and return its response, or raise ConnectionLost. Cancelling
+        the call closes the connection.
+        """
         assert self._transport is not None, "a connection is made before it is used"
         waiter: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self._waiter = waiter
@@ -193,7 +197,9 @@ class Connection(asyncio.Protocol):
         self._transport.write(request)
         try:
             return await waiter
-        except BaseException:  # even if the response has already arrived
+        # Never reuse the connection after a cancellation, even if the response has
+        # arrived.
+        except BaseException:
             self.may_be_kept = False
             raise
         finally:
@@ -210,12 +216,13 @@ class Connection(asyncio.Protocol):
     # Callbacks of the event loop
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # A TCP transport; uvloop's do not subclass asyncio's.
+        # Use `cast` rather than `isinstance`, because uvloop's transports do not
+        # subclass asyncio's.
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
         if self._waiter is None:
-            self.close()  # data without a request
+            self.close()  # The server sent data although no request is pending.
             return
         self.may_be_kept = False
         self._begun = True
@@ -260,7 +267,8 @@ class Connection(asyncio.Protocol):
             self._pieces.clear()
 
     def on_message_complete(self) -> None:
-        if self._parser.get_status_code() >= 200:  # 1xx: the final response follows
+        # Ignore a 1xx response; the final response follows it.
+        if self._parser.get_status_code() >= 200:
             self.may_be_kept = bool(self._parser.should_keep_alive())
             self._finish()
 
@@ -306,12 +314,12 @@ class Origin:
 
 
 class Httptools:
-    """The fast transport: keep-alive connections to any number of servers, on httptools
-    (llhttp). It takes half of the CPU that aiohttp takes, and behaves like it.
+    """An HTTP transport with keep-alive connections, based on httptools (llhttp). It
+    behaves like aiohttp, but uses half the CPU time.
 
     An idempotent request (RFC 9110) is repeated once if a reused connection turns out
-    to be closed before any of the response arrived. Redirects are not followed, as no
-    target sends any.
+    to be closed before any of the response arrived. Redirects are not followed, because
+    no benchmark target sends any.
     """
 
     def __init__(self) -> None:
@@ -450,14 +458,14 @@ TRANSPORTS: dict[str, Callable[[], Transport]] = {
 class ConnectionLimit:
     """A semaphore that limits the requests in flight to CONNECTIONS_MAX.
 
-    Waiters are served in FIFO order until the oldest has waited LIFO_AFTER_S, and then
-    newest first (adaptive LIFO). In a long FIFO queue, every request would be sent just
-    before its timeout, and even a fast target would serve nobody. Unlike in asyncio's
-    Semaphore, cancelling a wait takes constant time.
+    Waiting requests are served oldest first. Once the oldest has waited LIFO_AFTER_S,
+    they are served newest first (adaptive LIFO). Otherwise, in a long queue, every
+    request would be sent just before its timeout and would fail even on a fast target.
+    Unlike in asyncio's Semaphore, cancelling a wait takes constant time.
 
-    Writes go before reads, because a real buyer never waits for another customer's
-    connection. Otherwise a target that throttles reads would also appear slow to
-    buyers.
+    Writes are served before reads. Real buyers have their own connections, so their
+    orders never wait for other customers' reads. Without this priority, a target that
+    throttles reads would also appear slow to buyers.
     """
 
     def __init__(self) -> None:
@@ -478,13 +486,16 @@ class ConnectionLimit:
             await turn
         except asyncio.CancelledError:
             line.pop(turn, None)
-            # the slot was granted just before the cancellation
+            # If a connection slot was granted just before the cancellation, give it
+            # back.
             if not turn.cancelled():
                 self.release()
             raise
 
     def release(self) -> None:
-        """Hand a finished request's slot to the next waiter, or free it."""
+        """Give a finished request's connection slot to the next waiting request, or
+        free the slot if no request is waiting.
+        """
         while line := self._writes or self._reads:
             waited_s = time.monotonic() - next(iter(line.values()))
             turn, _ = line.popitem(last=waited_s > LIFO_AFTER_S)
@@ -495,8 +506,8 @@ class ConnectionLimit:
 
 
 class HttpClient:
-    """An HTTP client that rotates over the endpoints of one target. `client` names the
-    transport.
+    """An HTTP client that uses the endpoints of one target in rotation. `client`
+    selects the HTTP library: "aiohttp" or "httptools".
     """
 
     def __init__(self, urls: list[str], client: str = "aiohttp") -> None:
@@ -510,7 +521,7 @@ class HttpClient:
         self._transport = TRANSPORTS[self._client]()
 
     async def close(self) -> None:
-        """Close the pool."""
+        """Close the connection pool."""
         transport, self._transport = self._transport, None
         if transport is not None:
             await transport.close()

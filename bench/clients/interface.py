@@ -1,10 +1,10 @@
-"""The interface to a target, which is the same for both backends.
+"""The client interface that the centralized shop and the chain both implement.
 
 An adapter turns one attempt at an operation into the requests that a real client would
-send. Timeouts and retries belong to the load generator, so they are the same for every
-target. There are three outcomes: `ok` is acknowledged with the target's durability,
-`failed` certainly had no effect, and `unknown` may have had one. An unknown outcome
-must never be reported as a failure.
+send. The load generator handles timeouts and retries, so they are the same for every
+target. An attempt has one of three outcomes. `ok` means that the target acknowledged
+it. `failed` means that it certainly had no effect. `unknown` means that it may have had
+an effect, and must never be reported as `failed`.
 
 Source of the three outcomes: Jepsen's ok, fail and info.
 """
@@ -21,11 +21,12 @@ Progress = Callable[[str], None]
 
 @dataclass(slots=True)
 class Operation:
-    """One step in progress. The adapter records what it learns here, so that it is kept
-    if the attempt is cancelled at its deadline.
+    """A step of a client session that is in progress.
 
-    `order` is the order to track. `accepted_ns` is when a node or server first
-    confirmed receipt, on the monotonic clock.
+    The adapter stores intermediate results in this object, so that they survive an
+    attempt that times out. `order` is the id of the order that a `track` step looks up.
+    `accepted_ns` is the monotonic time at which a node or server first confirmed
+    receipt.
     """
 
     session: Session
@@ -39,9 +40,12 @@ class Operation:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The result of one attempt. `retryable` says that a retry with the same key makes
-    sense; `order` and `amount` are those of the placed order; `final_ns` is when the
-    target's acknowledgement arrived, if not now."""
+    """The result of one attempt at an operation.
+
+    `retryable` says whether retrying with the same idempotency key could succeed.
+    `order` and `amount` are the id and total of a placed order. `final_ns` is when the
+    target's acknowledgement arrived; None means that it arrived just now.
+    """
 
     outcome: Outcome
     retryable: bool = False
@@ -53,7 +57,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class Design:
-    """One design on sale: its three options and the unit price."""
+    """A candle design on sale: its shape, size and scent, and its unit price."""
 
     shape: int
     size: int
@@ -62,12 +66,16 @@ class Design:
 
 
 class Adapter(Protocol):
-    """A client of one target. Opened before provisioning and closed after the audit."""
+    """A benchmark client for one target. It is opened before the customers are created,
+    and closed after the stored orders have been read back.
+    """
 
-    reads: str  # How reads are trusted: "server", "node", "quorum" or "proof".
+    # Whom reads rely on: the "server", one "node", a "quorum" of nodes, or a verified
+    # "proof".
+    reads: str
 
     async def open(self) -> None:
-        """Connect; BenchError says what is wrong with the target."""
+        """Connect to the target. Raises BenchError if the target is unusable."""
 
     async def catalogue(self) -> Sequence[Design]:
         """Return the designs on sale, sorted by shape, size and scent."""
@@ -80,11 +88,11 @@ class Adapter(Protocol):
         """
 
     def accounts(self) -> dict[str, int]:
-        """Return the customer number of each of the target's account identifiers."""
+        """Map each of the target's account identifiers to its customer number."""
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Use customers that other clients provisioned, instead of calling provision(),
-        so that this client's audit recognises their orders.
+        """Take over the account-to-customer mapping from other client instances, so
+        that `audit` recognises their orders. Call this instead of `provision`.
         """
 
     async def perform(self, operation: Operation) -> Answer:
@@ -94,7 +102,7 @@ class Adapter(Protocol):
         """Read back every order, the money and the stock."""
 
     def observations(self) -> list[dict[str, Any]]:
-        """Return other records of the load, such as a chain's blocks."""
+        """Return extra data collected during the load, such as a chain's blocks."""
 
     async def close(self) -> None:
         """Close connections; the target keeps running."""

@@ -3,15 +3,15 @@
 Callers name a preferred node (`home`), which spreads customers over the nearby nodes. A
 node that refuses connections is skipped until a health check succeeds.
 
-Every node announces new blocks over WebSocket. The first announcement counts, and the
-block's receipts give the transactions' outcomes. Blocks are taken as final, so a chain
-that can reorganise needs another adapter. Each watched transaction has a future that
-any number of attempts may await.
+The watcher subscribes to new blocks at every node over WebSocket. It uses the first
+announcement of each block, and reads the transactions' outcomes from the block's
+receipts. Blocks are assumed to be final, so a chain that can reorganise needs another
+adapter. Each watched transaction has a future that any number of attempts may await.
 
-A node without subscriptions or without WebSocket at the same address (geth uses another
-port) is polled instead, which adds at most HEIGHT_POLL_S to the latency. Receipts are
-requested per block, or one by one from nodes that lack that method (geth before 1.13,
-GoQuorum).
+A node is polled instead if it has no subscriptions, or no WebSocket at its HTTP address
+(geth uses another port). Polling adds at most HEIGHT_POLL_S to the latency. Receipts
+are requested per block, or one by one from nodes that lack `eth_getBlockReceipts` (geth
+before 1.13, GoQuorum).
 """
 
 import asyncio
@@ -41,11 +41,14 @@ MISSES = 2
 FAR_RTT_MARGIN_S = 0.02
 """A node is far if its round-trip time exceeds the nearest node's by this much."""
 TRIPS = 3
-"""Number of round trips needed to judge a node's distance, since one may be slow."""
+"""Number of round trips measured before a node can count as far away. A single
+measurement could be slow by chance.
+"""
 ANSWER_S = 10.0
 POLL_S = 0.2
 STILL_S = 30.0  # how long to wait for a lagging node that makes no progress
-CATCH_UP_S_MAX = 120.0  # the total time limit for a lagging node
+# Maximum seconds to wait for a lagging node, even if it is making progress.
+CATCH_UP_S_MAX = 120.0
 
 
 class RpcRefusal(BenchError):
@@ -58,8 +61,8 @@ class RpcRefusal(BenchError):
 
 
 class Batch(list[tuple[str, tuple[Any, ...]]]):
-    """A list of JSON-RPC calls with request bodies that are built once and reused. It
-    must not be modified.
+    """A list of JSON-RPC calls whose request bodies are built once and then reused. Do
+    not modify the list, because the bodies would not be updated.
     """
 
     def __init__(
@@ -87,14 +90,17 @@ class Nodes:
         self._asked: Sequence[int] = range(len(self.urls))
 
     def only(self, numbers: Sequence[int]) -> "Nodes":
-        """Return a view that shares connections, but limits `anywhere` to `numbers`."""
+        """Return a copy of this client whose `anywhere` method uses only the nodes in
+        `numbers`. The copy shares this client's connections.
+        """
         found = copy(self)
         found._asked = numbers
         return found
 
     def apart(self) -> "Nodes":
-        """Return a view that shares the nodes' health but has its own, unopened
-        connection pool, so that its requests do not queue behind this client's.
+        """Return a copy of this client with its own connection pool, so that their
+        requests do not queue behind each other. The copy shares the nodes' health
+        status, and must be opened before use.
         """
         found = copy(self)
         found._http = HttpClient(self.urls, self._client)
@@ -105,11 +111,13 @@ class Nodes:
         await self._http.open()
 
     async def close(self) -> None:
-        """Close the pool."""
+        """Close the connection pool."""
         await self._http.close()
 
     def choose(self, home: int) -> int:
-        """Return the node `home`, or another one if that is down or far away."""
+        """Return the index of the node to use. This is the preferred node `home`,
+        unless that node is down or far away.
+        """
         count = len(self.urls)
         for offset in range(count):
             node = (home + offset) % count
@@ -118,8 +126,8 @@ class Nodes:
         return home % count
 
     def farther_s(self, node: int) -> float:
-        """Return the node's extra round-trip time over the nearest healthy node, or 0
-        if it is near.
+        """Return how many seconds longer the node's round-trip time is than the nearest
+        healthy node's. Return 0 if the difference is at most FAR_RTT_MARGIN_S.
         """
         if not self._trips_s[node] or self._trips_s[node][-1] <= FAR_RTT_MARGIN_S:
             return 0.0
@@ -133,7 +141,7 @@ class Nodes:
         self._trips_s[node] = sorted([*self._trips_s[node], took_s])[:TRIPS]
 
     def leave_out(self, node: int) -> None:
-        """Mark a node as down: it is not chosen while another is up."""
+        """Mark a node as down, so that `choose` avoids it while another node is up."""
         self._out[node] = True
         self._heard_s[node] = float("-inf")
 
@@ -142,12 +150,12 @@ class Nodes:
         self._out[node] = False
 
     def heard(self, node: int) -> None:
-        """Record a message from a node as a sign of life."""
+        """Record that a node just sent a message, which postpones its health check."""
         self._heard_s[node] = time.monotonic()
 
     def asked_in_s(self, node: int) -> float:
-        """Return the seconds until a node's next health check. Checks are always due
-        until its round-trip time is known.
+        """Return the seconds until a node's next health check. Return 0 while more
+        checks are needed to measure the node's round-trip time.
         """
         if len(self._trips_s[node]) < TRIPS:
             return 0.0
@@ -181,8 +189,9 @@ class Nodes:
         return results
 
     async def send(self, node: int, raws: Sequence[str]) -> list[str | None]:
-        """Submit signed transactions, and return None or the lower-case refusal for
-        each. A single transaction is sent without a batch, as a wallet would send it.
+        """Submit signed transactions to a node. For each one, return None if it was
+        accepted, or else the error text in lower case. A single transaction is sent as
+        a plain call instead of a batch, as a wallet would send it.
         """
         try:
             if len(raws) == 1:
@@ -236,13 +245,13 @@ def _result(answer: dict[str, Any]) -> Any:
 class Health:
     """A background health checker that marks nodes as up or down in `Nodes`.
 
-    It does for a chain's client what the load balancer does in centralized topologies,
-    with the same timing. A node is checked after CHECKED_EVERY_S of silence, and sooner
-    after a failure. It is marked down after MISSES failures, or immediately when it
-    refuses a customer's connection. One successful check restores it.
+    It uses the same timing as the health checks of the centralized shop's load
+    balancer. A node is checked after CHECKED_EVERY_S seconds of silence, and sooner
+    after a failed check. It is marked down after MISSES failed checks, or immediately
+    when it refuses a customer's connection. One successful check marks it up again.
 
-    Without these checks, customers would keep trying failed nodes, and the measured
-    recovery time would be the client's instead of the chain's.
+    Without these checks, customers would keep trying failed nodes. That would inflate
+    the recovery time measured for the chain.
     """
 
     def __init__(self, nodes: Nodes) -> None:
@@ -250,7 +259,7 @@ class Health:
         self._tasks: list[asyncio.Task[None]] = []
 
     def open(self) -> None:
-        """Start checking; a single node needs no checks."""
+        """Start the health checks, unless there is only one node to choose from."""
         count = len(self._nodes.urls)
         if count > 1:
             self._tasks = [asyncio.create_task(self._watch(n)) for n in range(count)]
@@ -286,11 +295,11 @@ class Health:
 
 
 async def newest_height(nodes: Nodes, seen: int = 0) -> int:
-    """Return the highest height that any node reports, and at least `seen`.
+    """Return the highest block number that any node reports, and at least `seen`.
 
     A block that one node has reported is final, but a slow or restarted node may not
-    have it yet. Audits and reads of recent state therefore use this height, and only
-    nodes that have reached it.
+    have it yet. To read the latest state, use this height and a node that has reached
+    it.
     """
     found = await asyncio.gather(
         *(_height(nodes, node) for node in range(len(nodes.urls)))
@@ -302,8 +311,8 @@ async def newest_height(nodes: Nodes, seen: int = 0) -> int:
 
 
 async def behind(nodes: Nodes, node: int, height: int) -> str | None:
-    """Wait for a node to reach a height. Return None on success, or else a phrase that
-    describes the problem and follows the node's name in messages.
+    """Wait for a node to reach a block height. Return None on success. Otherwise return
+    a phrase for an error message, such as "is behind, at block 3 of 5".
     """
     best, problem = -1, ""
     began_s = moved_s = time.monotonic()
@@ -325,9 +334,7 @@ async def behind(nodes: Nodes, node: int, height: int) -> str | None:
 
 
 async def all_reach(nodes: Nodes, height: int) -> None:
-    """Wait until every responding node has reached a height or stalled, because
-    customers are spread over all nodes.
-    """
+    """Wait until every responding node has reached a block height or has stalled."""
 
     async def one(node: int) -> None:
         if isinstance(await _height(nodes, node), int):
@@ -352,20 +359,24 @@ HEIGHT_POLL_S = 0.02
 FIRST_NODE_TIMEOUT_S = 30.0
 MESSAGE_BYTES_MAX = 8 << 20
 BLOCKS_BEHIND_MAX = 10_000
-# Sessions woken per loop iteration. Each costs some tenths of a millisecond.
+# Number of waiting client sessions to wake per event loop iteration when a block
+# arrives. Each one takes some tenths of a millisecond.
 WOKEN_TOGETHER = 3
-# The time limit for waking a block's sessions; by then a busy chain has a new block.
+# Client sessions that wait for a block are woken in small groups for at most this long.
+# The rest are then woken together, because a busy chain already has its next block.
 WAKE_TIME_MAX_NS = 100_000_000
 METHOD_NOT_FOUND = -32601
-# Timeout for reading a block from one node while others are available: doubled after
-# every timeout, until a block was read.
+# Initial timeout for reading a block from a node, if there are other nodes to try. It
+# doubles after every timeout, and is reset when a block is read.
 HEAD_TIMEOUT_S = 2.0
 HEAD_TIMEOUT_S_MAX = 32.0
 
 
 @dataclass(frozen=True, slots=True)
 class FinalTransaction:
-    """A transaction in a final block. `final_ns` on the monotonic clock."""
+    """A transaction in a final block. `final_ns` is the monotonic time at which the
+    client received its receipt.
+    """
 
     succeeded: bool
     logs: list[dict[str, Any]]
@@ -374,7 +385,9 @@ class FinalTransaction:
 
 
 class Watcher:
-    """A follower of all nodes that resolves a future for each final transaction."""
+    """Watches all nodes for new blocks, and resolves a future when an expected
+    transaction becomes final.
+    """
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
@@ -385,13 +398,15 @@ class Watcher:
         self._one_by_one: set[int] = set()
         self._patience_s = HEAD_TIMEOUT_S
         self.height = -1
-        self.shown = -1  # the highest block that a node announced, read or not
+        # The highest block number announced by any node, even if its receipts are not
+        # read yet.
+        self.shown = -1
         self.opened_at = 0
         self.blocks: list[dict[str, Any]] = []
         self.connected = asyncio.Event()
 
     async def open(self) -> None:
-        """Start following; returns once the first node is subscribed."""
+        """Start watching for blocks, and return once at least one node is connected."""
         self.height = int(await self._nodes.anywhere("eth_blockNumber"), 16)
         self.opened_at = self.height
         self._session = aiohttp.ClientSession()
@@ -409,7 +424,7 @@ class Watcher:
             ) from None
 
     async def close(self) -> None:
-        """Stop following; pending futures are never resolved."""
+        """Stop watching for blocks, and cancel the pending futures."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -431,8 +446,9 @@ class Watcher:
         self._expected.pop(digest, None)
 
     async def look_up(self, node: int, digest: str) -> bool:
-        """Query the receipt directly (in case a block was missed); True if the
-        transaction is final."""
+        """Ask a node for a transaction's receipt, in case its block was missed. Return
+        True if the transaction is final.
+        """
         receipt = await self._nodes.call(node, "eth_getTransactionReceipt", digest)
         if receipt is None:
             return False
@@ -440,7 +456,7 @@ class Watcher:
         return True
 
     async def _follow(self, node: int) -> None:
-        """Follow one node's blocks, and reconnect after failures."""
+        """Watch one node for new blocks, and reconnect after failures."""
         url = self._nodes.urls[node].replace("http", "ws", 1)
         while True:
             with suppress(aiohttp.ClientError, OSError, RequestFailed, RpcRefusal):
@@ -460,12 +476,13 @@ class Watcher:
                 url, max_msg_size=MESSAGE_BYTES_MAX, compress=0
             )
         except aiohttp.ClientConnectorError:
-            raise  # the node is down
+            # The node is down, which does not mean that it lacks WebSocket support.
+            raise
         except aiohttp.ClientError:
             return None
 
     async def _poll(self, node: int) -> None:
-        """Poll the height until an error occurs."""
+        """Poll a node for new blocks until an error occurs."""
         self.connected.set()
         while True:
             number = int(await self._nodes.call(node, "eth_blockNumber"), 16)
@@ -493,15 +510,16 @@ class Watcher:
                 await self._on_head(node, head, time.monotonic_ns())
 
     async def _on_head(self, node: int, head: dict[str, Any], seen_ns: int) -> None:
-        """Process every block up to a new head. A node that stops while it is queried
-        must not delay the heads of others."""
+        """Process every block up to the newly announced block `head`. Reads time out,
+        so that a hung node does not block the announcements of other nodes.
+        """
         number = int(head["number"], 16)
         self.shown = max(self.shown, number)
         if number <= self.height:
             return
         if farther_s := self._nodes.farther_s(node):
-            # Give a nearer node time to announce the block, as its receipts arrive
-            # sooner.
+            # This node is far away. Give a nearer node time to announce the same block,
+            # because receipts can be fetched faster from there.
             await asyncio.sleep(farther_s)
         while self.height < number:
             async with self._lock:
@@ -511,14 +529,15 @@ class Watcher:
                 block, receipts = await self._read(node, head, height)
                 self.height, final_ns = height, time.monotonic_ns()
                 self._note(node, block, len(receipts), final_ns, seen_ns)
-            # This runs outside the lock, so that it does not delay the next block.
+            # Wake the waiting sessions outside the lock, so that the next block can be
+            # read meanwhile.
             await self._tell(receipts, final_ns)
 
     async def _read(
         self, node: int, head: dict[str, Any], height: int
     ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-        """Return a block and its receipts. Raises TimeoutError if this node is slow and
-        there are others.
+        """Read a block and its receipts from a node. Raises TimeoutError if the node is
+        slow, unless it is the only node.
         """
         is_head = height == int(head["number"], 16)
         alone = len(self._nodes.urls) == 1
@@ -533,11 +552,12 @@ class Watcher:
         return block, receipts
 
     async def _tell(self, receipts: Sequence[dict[str, Any]], final_ns: int) -> None:
-        """Wake the sessions that await a block, in small groups with one `final_ns`.
+        """Resolve the futures of a block's transactions, all with the time `final_ns`.
 
-        Waking all together would delay other sessions that are due. After
-        WAKE_TIME_MAX_NS the rest are woken without pauses; otherwise a loop with 100
-        iterations per second would cap any chain at 300 orders/s.
+        The method yields to the event loop after every few futures, because waking all
+        waiting sessions together would delay other sessions that are due. After
+        WAKE_TIME_MAX_NS it stops yielding. Otherwise a busy event loop with 100
+        iterations per second would limit the measured throughput to 300 orders/s.
         """
         for count, receipt in enumerate(receipts):
             is_pause = count and not count % WOKEN_TOGETHER
