@@ -46,12 +46,14 @@ from chandlery.common.processes.children import CGROUP_SETTING
 SYS_BPF = {"x86_64": 321, "aarch64": 280}.get(platform.machine())
 MAP_CREATE, MAP_LOOKUP, PROG_LOAD, PROG_ATTACH, PROG_DETACH = 0, 1, 5, 8, 9
 MAP_TYPE_ARRAY, PROG_TYPE_CGROUP_SKB = 2, 8
-ALLOW_MULTI = 2  # several programs on one cgroup: a packet must pass all of them
+# BPF_F_ALLOW_MULTI: a cgroup may have several programs, and a packet must pass them
+# all.
+ALLOW_MULTI = 2
 ATTRIBUTE_BYTES = 128
 LICENCE = b"Apache-2.0"
 PORTS_MAX = 64
 
-# Offsets in an IPv4 packet without options, as on loopback.
+# Byte offsets of the ports in an IPv4 packet without IP options, as used on loopback.
 SOURCE_PORT_AT, TARGET_PORT_AT = 20, 22
 CALL_LOOKUP, CALL_RANDOM, CALL_LOAD_BYTES = 1, 7, 26
 R0, R1, R2, R3, R4, R6, R7, FRAME = 0, 1, 2, 3, 4, 6, 7, 10
@@ -65,14 +67,16 @@ FLAG_PID_CGROUP, FLAG_CLOEXEC = 4, 8
 PERF_ATTRIBUTE_BYTES = 112
 CALLS = ("fsync", "fdatasync")
 MOUNTED = Path("/sys/kernel/tracing")
-# If tracefs is not mounted, it is mounted briefly in a private mount namespace.
+# A shell script that reads tracepoint ids when tracefs is not mounted. It mounts
+# tracefs, and is run in a private mount namespace.
 LOOK = 'mount -t tracefs none "$0" && cd "$0/events/syscalls" && cat {}'
 LOOK_TIMEOUT_S = 10
 
 
 class PacketDirection(IntEnum):
-    """The direction of a packet from the component's point of view (the attach
-    type)."""
+    """Whether a component receives or sends a packet. The values are the eBPF attach
+    types for cgroup ingress and egress.
+    """
 
     IN = 0
     OUT = 1
@@ -82,7 +86,7 @@ BOTH = (PacketDirection.IN, PacketDirection.OUT)
 
 
 class KernelRefusal(OSError):
-    """The kernel rejected a program; the text says why."""
+    """The kernel rejected an eBPF operation. The message gives the reason."""
 
 
 def _instruction(
@@ -122,7 +126,8 @@ def drop_program(share: float = 1.0, ports: Sequence[int] = (), at: int = 0) -> 
     if share < 1.0:
         limit = int(share * 2**32)
         limit = limit - 2**32 if limit >= 2**31 else limit
-        # if (u32) random < limit: drop, else pass
+        # Drop the packet if a random 32-bit number is below `limit`; otherwise let it
+        # pass.
         chance = _call(CALL_RANDOM) + _instruction(0xA6, R0, offset=2, value=limit)
         chance += PASS + DROP
     if not ports:
@@ -138,7 +143,8 @@ def _port_match(ports: Sequence[int], at: int) -> bytes:
         + _add(R3, -8)
         + _move(R4, 2)
         + _call(CALL_LOAD_BYTES)
-        # If the packet cannot be read, skip the load and the comparisons.
+        # If the port could not be copied from the packet, jump past the port
+        # comparisons.
         + _instruction(0x55, R0, offset=1 + len(ports))
         + _instruction(0x69, R7, FRAME, -8)
     )
@@ -152,7 +158,8 @@ def _port_match(ports: Sequence[int], at: int) -> bytes:
 def count_program(counter: int) -> bytes:
     """Return an eBPF program that adds each packet's length to a counter map."""
     return (
-        _instruction(0x61, R6, R1)  # the length is the first field of the context
+        # Load the packet length, which is the first field of `struct __sk_buff`.
+        _instruction(0x61, R6, R1)
         + _instruction(0x62, FRAME, offset=-4)
         + _copy(R2, FRAME)
         + _add(R2, -4)
@@ -166,7 +173,7 @@ def count_program(counter: int) -> bytes:
 
 
 def load(program: bytes) -> int:
-    """Load a program into the kernel, which verifies it; returns its descriptor."""
+    """Load an eBPF program into the kernel, and return its file descriptor."""
     code = ctypes.create_string_buffer(program, len(program))
     licence = ctypes.create_string_buffer(LICENCE)
     log = ctypes.create_string_buffer(1 << 16)
@@ -202,12 +209,12 @@ def read_counter(counter: int) -> int:
 
 
 def attach(cgroup: int, program: int, way: PacketDirection) -> None:
-    """Attach a program to the cgroup (an open descriptor of it)."""
+    """Attach an eBPF program to a cgroup. Both are given as file descriptors."""
     _bpf(PROG_ATTACH, struct.pack("<IIII", cgroup, program, way, ALLOW_MULTI))
 
 
 def detach(cgroup: int, program: int, way: PacketDirection) -> None:
-    """Detach a program."""
+    """Detach an eBPF program from a cgroup."""
     _bpf(PROG_DETACH, struct.pack("<IIII", cgroup, program, way, 0))
 
 
@@ -267,7 +274,9 @@ class Cgroups:
 
     @classmethod
     def claim(cls) -> "Cgroups":
-        """Create a new folder; BenchError if this machine does not support it."""
+        """Return an instance for a new, uniquely named cgroup2 folder. Raises
+        BenchError if this machine does not support cgroup packet filters.
+        """
         why = no_cgroups()
         if why is not None:
             raise BenchError(why)
@@ -311,17 +320,16 @@ class Cgroups:
         return path
 
     def isolate(self, component: str, ways: Iterable[PacketDirection] = BOTH) -> None:
-        """Drop every packet of a component, in both directions or only in those
-        given."""
+        """Drop all packets of a component in the directions `ways`, by default both."""
         for way in ways:
             self._drop(component, way, drop_program())
 
     def lose(self, component: str, share: float) -> None:
-        """Drop this share of the packets that arrive at a component."""
+        """Drop a random fraction `share` of the packets that a component receives."""
         self._drop(component, PacketDirection.IN, drop_program(share))
 
     def cut(self, component: str, ports: Sequence[int]) -> None:
-        """Drop packets between a component and these ports of others."""
+        """Drop a component's packets to and from the given remote ports."""
         self._drop(
             component, PacketDirection.OUT, drop_program(1.0, ports, TARGET_PORT_AT)
         )
@@ -345,7 +353,9 @@ class Cgroups:
                 self._counters[component] = (counter, attached)
 
     def sent_bytes(self) -> dict[str, int]:
-        """Return the bytes that each component sent since `count`, with headers."""
+        """Return the bytes, including headers, that each component has sent since the
+        `count` method was called.
+        """
         return {
             name: read_counter(counter) for name, (counter, _) in self._counters.items()
         }
@@ -395,13 +405,16 @@ def _remove(folder: Path) -> None:
     deadline = time.monotonic() + EMPTY_TIMEOUT_S
     while folder.is_dir():
         for child in [path for path in folder.iterdir() if path.is_dir()]:
-            with suppress(OSError):  # busy: a process in it is still ending
+            # `rmdir` fails while a process in the cgroup is still exiting.
+            with suppress(OSError):
                 child.rmdir()
         with suppress(OSError):
             folder.rmdir()
             return
         if time.monotonic() > deadline:
-            return  # remaining processes are not ours to kill
+            # Give up rather than kill the remaining processes, which this code did not
+            # start.
+            return
         time.sleep(POLL_S)
 
 
@@ -412,8 +425,9 @@ class FsyncCounter:
     """A counter of each component's fsync calls, active until `close`."""
 
     def __init__(self, cgroups: Mapping[str, Path]) -> None:
-        """`cgroups` maps components to their cgroup2 folders. Check `no_fsyncs`
-        first; OSError says what the kernel refused."""
+        """Start counting. `cgroups` maps component names to their cgroup2 folders. Call
+        `no_fsyncs` first to check for support. Raises OSError if the kernel refuses.
+        """
         self._counters: dict[str, list[int]] = {}
         try:
             for name, path in cgroups.items():
@@ -443,7 +457,7 @@ class FsyncCounter:
         cgroup = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             for number in _tracepoints():
-                # Counters of cgroups are per CPU.
+                # A perf counter for a cgroup covers one CPU, so open one for each CPU.
                 for cpu in range(os.cpu_count() or 1):
                     self._counters[name].append(_open_counter(number, cgroup, cpu))
         finally:

@@ -59,8 +59,9 @@ class FsyncErrors:
 
     @classmethod
     async def under(cls, roots: Sequence[int]) -> "FsyncErrors":
-        """Return once these processes and all their descendants are traced; BenchError
-        if that fails."""
+        """Make every fsync fail in the processes `roots` and their descendants. Returns
+        once strace has attached to them, and raises BenchError if it cannot.
+        """
         pids = family_of(roots)
         words = ["strace", "-f", "-e", f"trace={CALLS}", "-e", "signal=none"]
         words += ["-e", f"inject={CALLS}:error=EIO", "-o", os.devnull]
@@ -87,7 +88,7 @@ class FsyncErrors:
         return disk
 
     async def mend(self) -> None:
-        """Detach from the processes; they continue, unless the errors ended them."""
+        """Stop injecting fsync errors by detaching strace from the processes."""
         if self._strace.returncode is None:
             with suppress(ProcessLookupError):
                 self._strace.terminate()
@@ -96,13 +97,14 @@ class FsyncErrors:
                     await self._strace.wait()
             except TimeoutError:
                 with suppress(ProcessLookupError):
-                    self._strace.kill()  # the kernel detaches its tracees
+                    # When strace dies, the kernel detaches the traced processes.
+                    self._strace.kill()
                 await self._strace.wait()
         if self._drain is not None:
             await self._drain
 
     async def _attached(self, pids: set[int]) -> None:
-        """Read strace's output until it has reported every process."""
+        """Read strace's output until it has reported on attaching to each of `pids`."""
         stderr = self._strace.stderr
         assert stderr is not None, "asked for above"
         said, last, held = set[int](), b"", 0
@@ -152,8 +154,9 @@ class SmallDisk:
 
     @classmethod
     def under(cls, folder: Path) -> "SmallDisk":
-        """Mount a small disk under a folder, keeping its content; BenchError on
-        failure."""
+        """Mount a small tmpfs at `folder`, keeping the folder's content. Raises
+        BenchError on failure.
+        """
         aside = folder.with_name(folder.name + ".aside")
         folder.rename(aside)
         folder.mkdir(mode=0o700)
@@ -170,9 +173,10 @@ class SmallDisk:
         return cls(folder)
 
     def fill(self) -> int:
-        """Use up the remaining space; returns how many bytes that was."""
+        """Fill the disk with a ballast file, and return that file's size in bytes."""
         with (self.folder / BALLAST).open("ab", buffering=0) as ballast:
-            with suppress(OSError):  # the last write is cut short
+            # Write until the disk is full, which raises OSError.
+            with suppress(OSError):
                 while True:
                     ballast.write(CHUNK)
             return ballast.tell()
@@ -182,12 +186,12 @@ class SmallDisk:
         (self.folder / BALLAST).unlink(missing_ok=True)
 
     def remove(self) -> None:
-        """Unmount; the data on it are lost."""
+        """Unmount the tmpfs, which discards its data."""
         subprocess.run(["umount", "-l", str(self.folder)], check=False)
 
 
 def no_disks() -> str | None:
-    """Return why small disks are unavailable, or None if they are available."""
+    """Return why a tmpfs cannot be mounted on this machine, or None if it can."""
     if os.geteuid() != 0:
         return "a small disk needs root (mount)"
     if shutil.which("mount") is None:
@@ -209,7 +213,9 @@ def compiled(source: Path, folder: Path) -> Path:
 
 
 class Clocks:
-    """Adjustable wall clocks for the processes started with `environment`."""
+    """Shifts the wall clock of chosen processes through a preloaded library. The
+    processes must be started with the variables in `environment`.
+    """
 
     def __init__(self, folder: Path) -> None:
         """Compile the clock library into a folder that the processes can read."""
@@ -223,8 +229,7 @@ class Clocks:
         }
 
     def set_wrong(self, pids: Sequence[int], by_s: float) -> None:
-        """Set the clocks of these processes, and of no others, this many seconds
-        ahead."""
+        """Set the clocks of `pids` ahead by `by_s` seconds, and reset all others."""
         rows = [ROW.pack(pid, int(by_s * 1e9)) for pid in pids[:ROWS]]
         self._write(b"".join(rows))
 
@@ -233,7 +238,8 @@ class Clocks:
         self._write(b"")
 
     def _write(self, rows: bytes) -> None:
-        # Written in place, because the processes have mapped this file.
+        # Overwrite the file instead of replacing it, because the processes have it
+        # memory-mapped.
         table = os.open(self._table, os.O_WRONLY | os.O_CREAT, 0o644)
         try:
             os.pwrite(table, rows.ljust(ROWS * ROW.size, b"\0"), 0)
@@ -242,8 +248,8 @@ class Clocks:
 
 
 def no_clocks() -> str | None:
-    """Return why no library can be preloaded, or None if one can. Clock offsets and
-    emulated sites both need preloading.
+    """Return why an LD_PRELOAD library cannot be built and used here, or None if it
+    can. Clock offsets and emulated geographic sites both need such a library.
     """
     if not sys.platform.startswith("linux"):
         return "it takes Linux"

@@ -6,9 +6,9 @@
     distances.spread()                    # turn the delays on
 
 Everything runs on this machine without privileges. A preloaded library (`distances.c`)
-redirects each connection between two sites through a relay, and customers dial their
-own relays. Connections within a site are untouched. There is no delay until `spread`,
-so startup and provisioning run at full speed.
+redirects each connection between two sites through a relay, a TCP proxy that adds the
+delay. Customers connect through relays of their own. Connections within a site are
+untouched. There is no delay until `spread` is called, so setup runs at full speed.
 
 If a network namespace can be created, relays forward over links that delay real
 packets (`Wires`). Otherwise they delay the byte stream (`TcpRelay`), which is less
@@ -89,13 +89,16 @@ class Distances:
         *,
         tries_wires: bool = True,
     ) -> "Distances":
-        """Start a relay for every pair of sites, and write the routing table into a
-        folder that the target can read. Raises BenchError if that is not possible.
+        """Start a delaying TCP proxy for every pair of sites, and write their routing
+        table into `folder`, which the target must be able to read. Raises BenchError on
+        failure.
         """
         if (why := no_clocks()) is not None:
             raise BenchError(f"sites cannot be emulated here: {why}")
         wires = None
-        with suppress(OSError):  # fall back to byte relays, which the report states
+        # If packet-level emulation is unavailable, delay the byte stream instead. The
+        # report states which method was used.
+        with suppress(OSError):
             wires = await Wires.open() if tries_wires else None
         found = cls(sites, site_of, wires)
         try:
@@ -108,7 +111,8 @@ class Distances:
     async def _prepare(self, folder: Path) -> None:
         path = folder / "distances"
         path.write_bytes(bytes(sizeof(_Table)))
-        path.chmod(0o666)  # some servers run as another user
+        # Some servers run as another user and must be able to write to this table.
+        path.chmod(0o666)
         file = os.open(path, os.O_RDWR)
         try:
             self._table = _Table.from_buffer(mmap.mmap(file, sizeof(_Table)))
@@ -129,14 +133,19 @@ class Distances:
         }
 
     def _origins(self) -> Iterator[str]:
-        """Yield the relay address of each edge that is not at the balancer's site."""
+        """Yield "name=address" for each edge server that is not at the load balancer's
+        site. The address is that of the delaying proxy through which it reaches the
+        load balancer.
+        """
         for name, site in self.site_of.items():
             centre = self.site_of.get(BALANCER, site)
             if name.startswith(EDGE) and site != centre:
                 yield f"{name}={LOOPBACK}:{self._table.relays[site][centre]}"
 
     def _wanted_from(self, port: int) -> tuple[str, int] | None:
-        """Return and clear the original destination of the connection from `port`."""
+        """Return the original destination of the redirected connection whose source
+        port is `port`, and clear its table entry.
+        """
         wanted = self._table.wanted[port]
         if not wanted.port:
             return self.origin
@@ -146,7 +155,9 @@ class Distances:
         return place
 
     async def entrances(self, descriptor: Descriptor, site: int) -> Descriptor:
-        """Return the descriptor for one site's customers, nearest endpoints first."""
+        """Return the target's descriptor as customers at `site` see it. Its endpoints
+        go through delaying proxies and are sorted nearest first.
+        """
         if site in self._entrances:
             return self._entrances[site]
         order = by_distance(self.sites, site)
@@ -186,14 +197,14 @@ class Distances:
 
     @property
     def places(self) -> Places:
-        """The sites, with their relays and components, for the fault injector."""
+        """The geographic sites with their components, for injecting site faults."""
         stands = {site.name: list[str]() for site in self.sites}
         for name, site in self.site_of.items():
             stands[self.sites[site].name].append(name)
         return Places(self.relays, stands)
 
     async def stop(self) -> None:
-        """Close all relays."""
+        """Close all the proxies that delay traffic between sites."""
         await self.relays.stop()
 
 

@@ -4,12 +4,13 @@
     method = await injector.begin("partition", "node1")
     await injector.end()
 
-Scenarios, the matrix of single points of failure and the lab all use this module.
-Process faults go through the target's supervisor. Network faults use the kernel if
-components have cgroups, and relays otherwise. `Launcher` prepares these, the small
-disks and the clocks before the target starts. A `split` separates the named components,
-joined by "+", from all others. An unsupported fault raises NotRun with the reason;
-`chandlery bench faults` lists what this machine supports.
+Scenarios, `chandlery bench spof` and `chandlery lab` all use this module. Process
+faults go through the target's process supervisor. Network faults use kernel packet
+filters if the components have cgroups, and TCP proxies ("relays") otherwise. Before the
+target starts, `Launcher` sets up the cgroups, relays, small disks and adjustable
+clocks. A `split` fault takes component names joined by "+", and partitions those
+components from all others. An unsupported fault raises NotRun with the reason.
+`chandlery bench faults` lists the faults that this machine supports.
 """
 
 import argparse
@@ -53,11 +54,14 @@ CLOCK_OFFSET = "clock-offset"
 KINDS = (*PROCESS_FAULTS, *LINK_FAULTS, DISK_FULL, FSYNC_ERROR, CLOCK_OFFSET)
 """The kinds of faults that `chandlery bench spof` may inject."""
 DELAY_S = 0.1
-CLOCK_OFFSET_S = 60.0  # further ahead than any validator tolerates
+# Seconds by which a clock-offset fault sets a clock ahead; more than validators
+# tolerate.
+CLOCK_OFFSET_S = 60.0
 LOSS_SHARE = 0.2
 POLL_S = 0.1
 RUNNING_TIMEOUT_S = 90.0
-CRASH_RESTART_S = 1.0  # the restart delay, as under a service manager
+# Seconds before a crashed process is restarted, as a service manager would do.
+CRASH_RESTART_S = 1.0
 CUT = LinkConditions(cut=True)
 LinkFault = Callable[[str, str], tuple[LinkConditions, LinkConditions] | None]
 """A function that returns a link's conditions in each direction under a fault, or None
@@ -66,12 +70,13 @@ if the fault does not affect the link.
 
 
 class NotRun(BenchError):
-    """This fault is not possible on this target or machine; the text says why."""
+    """The requested fault cannot be injected on this target or machine."""
 
 
 class Relays:
-    """All relays of a target, by link, and the faults they apply. With `wires`, far
-    links carry real packets."""
+    """The TCP proxies on a target's network links, and the faults that they apply. If
+    `wires` is given, links between sites delay real packets instead of the byte stream.
+    """
 
     method = RELAY
 
@@ -92,9 +97,10 @@ class Relays:
         *,
         is_far: bool = True,
     ) -> int:
-        """Create a relay for one link, and return the port that `source` must dial.
+        """Create a TCP proxy for one link, and return the port that `source` must dial.
 
-        `find` is passed to `TcpRelay`. Only far links use packet-level emulation.
+        `find` is passed to `TcpRelay`. Packet-level emulation is used only if `is_far`
+        is set, which marks a link between two sites.
         """
         make = self._wires.relay if self._wires is not None and is_far else TcpRelay
         relay = make(f"{source}>{target}", host, port, find)
@@ -103,7 +109,7 @@ class Relays:
         return relay.port
 
     def dialled(self, links: Sequence[Link]) -> tuple[Link, ...]:
-        """Return the links with their relays' addresses in place of the real ones."""
+        """Return the links with each address replaced by that of its TCP proxy."""
         relays = (self._by_link[link.source, link.target] for link in links)
         return tuple(
             replace(link, address=f"{LOOPBACK}:{relay.port}")
@@ -111,13 +117,14 @@ class Relays:
         )
 
     def between(self, one: str, other: str) -> list[TcpRelay]:
-        """Return the relays between two components, in both directions."""
+        """Return the TCP proxies between two components, in both directions."""
         pairs = ((one, other), (other, one))
         return [self._by_link[pair] for pair in pairs if pair in self._by_link]
 
     def split(self, side: set[str], by: object = None) -> int:
-        """Cut every link between `side` and the other components, and return how many
-        were cut. `by` identifies the fault's owner for `heal`.
+        """Cut every link between the components in `side` and the others, and return
+        the number of links cut. Passing the same `by` value to `heal` undoes only this
+        fault.
         """
         return self._apply(
             by, lambda *ends: (CUT, CUT) if len(side.intersection(ends)) == 1 else None
@@ -133,7 +140,7 @@ class Relays:
     def worsen(
         self, component: str, conditions: LinkConditions, by: object = None
     ) -> int:
-        """Apply conditions to every link of a component, in both directions."""
+        """Apply delay or packet loss to all links of a component, both ways."""
         return self._apply(
             by, lambda *ends: (conditions, conditions) if component in ends else None
         )
@@ -144,12 +151,14 @@ class Relays:
             relay.forth.way_s = relay.back.way_s = way_s(*link)
 
     def heal(self, by: object = None) -> None:
-        """Undo the faults whose owner is `by`, or by default all faults."""
+        """Undo the faults that were applied with the given `by` value. If `by` is None,
+        undo all faults.
+        """
         self._faults = [one for one in self._faults if by not in (None, one[0])]
         self._settle()
 
     async def stop(self) -> None:
-        """Close all relays and packet links."""
+        """Close all TCP proxies and emulated packet links."""
         await asyncio.gather(*(relay.stop() for relay in self._by_link.values()))
         if (wires := self._wires) is not None:
             self._wires = None
@@ -161,7 +170,7 @@ class Relays:
         return sum(fault(*link) is not None for link in self._by_link)
 
     def _settle(self) -> None:
-        """Give each link the worst of the faults that concern it."""
+        """Update each link's conditions to the worst among its active faults."""
         for link, relay in self._by_link.items():
             found = [both for _, fault in self._faults if (both := fault(*link))]
             forth, back = zip((FAIR, FAIR), *found, strict=True)
@@ -170,8 +179,8 @@ class Relays:
 
 @dataclass(frozen=True, slots=True)
 class Places:
-    """The sites of a target, with their components and the relays between them. A fault
-    can hit a whole site.
+    """The geographic sites of a target, for faults that hit a whole site. It holds each
+    site's components and the TCP proxies between the sites.
     """
 
     relays: Relays
@@ -182,8 +191,10 @@ class Places:
 
 @dataclass(slots=True)
 class Equipment:
-    """The fault-injection tools that were set up before the target started. Network
-    faults need cgroups or relays; `places` is set if the target has several sites.
+    """The fault-injection tools that were set up before the target started.
+
+    Network faults need `cgroups` (kernel packet filters) or `relays` (TCP proxies).
+    `places` is set if the target spans several geographic sites.
     """
 
     relays: Relays | None = None
@@ -196,8 +207,8 @@ class Equipment:
 class FaultInjector:
     """Injects one fault at a time, and undoes it.
 
-    `no_links` is the reason to report if the target's links were not prepared for
-    faults.
+    `no_links` is the error message to report if a network fault is requested but the
+    target was not started with support for network faults.
     """
 
     def __init__(
@@ -240,7 +251,9 @@ class FaultInjector:
         raise NotRun(self._no_links)
 
     async def begin(self, kind: str, component: str) -> str:
-        """Inject the fault; returns the method. NotRun if it is not possible here."""
+        """Inject a fault, and return the name of the injection method. Raises NotRun if
+        the target or this machine does not support the fault.
+        """
         assert self._under_way is None, "one fault at a time"
         places = self._places_with(component)
         method = self.method(kind) if places is None else _method_of(places, kind)
@@ -264,8 +277,7 @@ class FaultInjector:
             await self.running()
 
     async def undo(self) -> None:
-        """Restart killed processes, resume paused ones, restore links; does not
-        wait."""
+        """Undo the current fault, without waiting for the components to recover."""
         if self._under_way is None:
             return
         (kind, component), self._under_way = self._under_way, None
@@ -288,7 +300,8 @@ class FaultInjector:
         if kind == "pause":
             await self._control.resume(component)
         elif kind == "kill":
-            # A restart may outlast the request timeout; `running` checks the result.
+            # The restart may succeed even if the request times out. `self.running()`
+            # checks later.
             with suppress(ControlError):
                 await self._control.restart(component)
         elif kind == DISK_FULL:
@@ -306,7 +319,8 @@ class FaultInjector:
     async def _begin(self, kind: str, component: str, method: str) -> None:
         control, equipment = self._control, self._equipment
         if kind == "kill":
-            # The component stays down until `end`, as a restart would hide the effect.
+            # -1 disables the automatic restart, which would hide the effect of the
+            # failure.
             await control.kill(component, -1)
         elif kind == "crash":
             await crash(control, component)
@@ -336,7 +350,7 @@ class FaultInjector:
         raise NotRun(f"'{component}' has no process now")
 
     async def _mend(self, component: str) -> None:
-        """Stop the fsync errors, and restart the component if they killed it."""
+        """Stop the fsync errors, and restart the component if the errors killed it."""
         broken, self._broken = self._broken, None
         assert broken is not None, "it was broken before"
         await broken.mend()
@@ -357,7 +371,9 @@ class FaultInjector:
                 cgroups.lose(component, LOSS_SHARE)
 
     def _split(self, cgroups: Cgroups, side: set[str]) -> None:
-        """Cut all links between two groups of components; clients still reach both."""
+        """Cut all links between the components in `side` and the other components.
+        Clients can still reach both groups.
+        """
         ports: dict[str, dict[int, None]] = {}
         for link in self._descriptor.links:
             port = int(link.address.rpartition(":")[2])
@@ -393,7 +409,7 @@ def _method_of(places: Places, kind: str) -> str:
 
 
 def _parts(places: Places | None, name: str) -> Sequence[str]:
-    """Return the components of the site `name`, or else the component itself."""
+    """Return the components at the site `name`, or [name] if it is not a site."""
     return [name] if places is None else places.components[name] or [name]
 
 
@@ -412,8 +428,10 @@ def _worsen(relays: Relays, kind: str, component: str, by: object) -> None:
 
 
 async def crash(control: Control, component: str) -> str:
-    """Kill a component's server process but not its machine, so that the database agent
-    or the supervisor restarts it. Return a description of the restart.
+    """Kill a component's server process, and let it be restarted automatically.
+
+    A database is restarted by its cluster agent, and any other component by the
+    supervisor. Return a description of the restart for the report.
     """
     states = await control.components()
     if any(s.name == component and s.role == "database" for s in states):
@@ -428,8 +446,10 @@ SIMULATED = "not on a real process; `chandlery simulate` makes it on whole nodes
 
 @dataclass(frozen=True, slots=True)
 class Capability:
-    """One kind of fault or measurement, with its targets and method. `why_not` is set
-    if this machine does not support it.
+    """One kind of fault or measurement, for `chandlery bench faults`.
+
+    `on` says which components it applies to, and `means` says how it is implemented. If
+    this machine does not support it, `why_not` is the reason.
     """
 
     name: str
@@ -490,7 +510,7 @@ def capabilities() -> list[Capability]:
 
 
 def lines() -> list[str]:
-    """Return the capabilities as the lines of a terminal table."""
+    """Format the faults that this machine can inject as a table for the terminal."""
     rows = [["fault", "on", "here", "by, or why not"]]
     for item in capabilities():
         here = "no" if item.why_not is not None else "yes"
@@ -503,7 +523,7 @@ def lines() -> list[str]:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """`chandlery bench faults`: print the table."""
+    """Run `chandlery bench faults`: list the faults that this machine can inject."""
     if arguments.json:
         print(json.dumps([item.as_json() for item in capabilities()], indent=1))
     else:
