@@ -1,27 +1,29 @@
-"""Runs a schedule of sessions against an adapter, and records every operation.
+"""Runs a schedule of client sessions against a target, and records every operation.
 
-Sessions arrive on schedule whatever the target does (open loop), and each step of a
-session waits for the previous response (closed loop). Latency counts from the intended
-start, so a stall affects every customer who arrived during it. A customer gives up
-after `patience_ms`; the operation is then `unknown` if any request may have had an
-effect. Retries reuse the idempotency key and follow the scenario's rule.
+Sessions arrive on schedule whatever the target does (open loop). Each step of a session
+waits for the previous response (closed loop). Latency counts from the scheduled start,
+so a stall affects every customer who arrived during it. A customer gives up after
+`patience_ms`. The operation's outcome is then `unknown` if any request may have had an
+effect. Retries reuse the idempotency key and follow the scenario's retry settings.
 
-The generator never slows its arrivals for a slow target. It drops sessions only beyond
-SESSIONS_UNDER_WAY_MAX or CORE_SHARE_MAX, and reports how many. A task that wakes every
-few milliseconds measures stalls of its own event loop.
+The generator never slows its arrivals for a slow target. It drops sessions only when it
+exceeds SESSIONS_UNDER_WAY_MAX or CORE_SHARE_MAX, and reports how many it dropped. A
+task that wakes every few milliseconds measures stalls of the generator's event loop
+("lag").
 
 Event loops round timers to milliseconds and may fire early, which would distort
 latencies. On Linux, one timerfd armed for the earliest waiter wakes the loop instead.
-Other systems use asyncio's sleep, whose error shows in the generator's lag.
+Other systems use asyncio's sleep, whose error is measured as lag.
 
-Waiting for a core would also distort latencies, so the generator uses the best
+Waiting for a CPU core would also distort latencies, so the generator uses the best
 available scheduling policy: real-time round robin (needs privileges), a short time
-slice (Linux 6.12 and later), or the default. A validity gate checks its CPU use.
+slice (Linux 6.12 and later), or the default. A trial is invalid if the generator uses
+too much CPU time.
 
-`calibrate` measures the client's requests per CPU second and its minimum latency
-against a server that responds immediately. Results near either figure reflect the
-client, not the target, so every run prints both. Run as a program, this module is that
-server: it prints a free loopback port and serves until standard input closes.
+`calibrate` measures the HTTP client's requests per CPU second and its minimum latency,
+against a server that responds immediately. Results near either limit reflect the
+client, not the target, so every run prints both. When run as a program, this module is
+that server: it prints a free loopback port and serves until standard input closes.
 """
 
 import asyncio
@@ -62,7 +64,8 @@ TFD_NONBLOCK = os.O_NONBLOCK
 TFD_CLOEXEC = getattr(os, "O_CLOEXEC", 0)
 TFD_TIMER_ABSTIME = 1
 ITIMERSPEC = struct.Struct("@4l")  # struct itimerspec: interval and expiry
-TIMER_STEP_S = 0.001  # uvloop rounds shorter delays down to zero
+# Minimum timer delay in seconds; uvloop rounds shorter delays down to zero.
+TIMER_STEP_S = 0.001
 
 COLLECTIONS = 500, 1, 2_000
 """Garbage collector thresholds that collect young objects in small batches and run a
@@ -100,7 +103,7 @@ class PreciseTimer:
         asyncio.get_running_loop().add_reader(file, self._fired)
 
     def close(self) -> None:
-        """Close the kernel timer. No one may be waiting any more."""
+        """Close the kernel timer. Call this only when no task is sleeping on it."""
         if self._file is not None:
             asyncio.get_running_loop().remove_reader(self._file)
             os.close(self._file)
@@ -122,13 +125,14 @@ class PreciseTimer:
         now_ns = time.monotonic_ns()
         while self._waiting and self._waiting[0][0] <= now_ns:
             _, _, future = heapq.heappop(self._waiting)
-            if not future.done():  # a cancelled sleep leaves its entry behind
+            if not future.done():  # Skip the future of a sleep that was cancelled.
                 future.set_result(None)
         self._arm(self._waiting[0][0] if self._waiting else 0)
 
     def _arm(self, moment_ns: int) -> None:
-        """Set the timer to expire at `moment_ns`, or disarm it with 0. Either clears
-        its pending expirations (timerfd_create(2)).
+        """Set the timer to expire at `moment_ns`, or disarm it with 0. Setting the
+        timer also clears its pending expirations, so it never needs to be read
+        (timerfd_create(2)).
         """
         assert self._libc is not None
         spec = ITIMERSPEC.pack(0, 0, *divmod(moment_ns, NS_PER_S))
@@ -153,7 +157,8 @@ class Deadlines:
     def within(self, timeout_s: float) -> "_Deadline":
         """Return a context manager that times out the current task."""
         deadline, due_s = _Deadline(), time.monotonic() + timeout_s
-        # Remove up to two finished deadlines per new one, so cleanup is incremental.
+        # Discard up to two deadlines of finished requests for each new deadline. This
+        # spreads the cleanup evenly and avoids long pauses.
         for _ in range(2):
             if self._due and self._due[0][2].task is None:
                 heapq.heappop(self._due)
@@ -184,7 +189,7 @@ class Deadlines:
 
 
 class _Deadline:
-    """One task's deadline. `task` becomes None when the task leaves the block."""
+    """One task's deadline. `task` is set to None when the `with` block ends."""
 
     __slots__ = ("_has_expired", "task")
 
@@ -200,7 +205,8 @@ class _Deadline:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         task, self.task = self.task, None
-        # A cancellation of the whole run takes precedence over the timeout.
+        # If the task was also cancelled from outside, let the cancellation propagate
+        # instead of raising TimeoutError.
         is_late = self._has_expired and task is not None and not task.uncancel()
         if is_late and kind is asyncio.CancelledError:
             raise TimeoutError
@@ -208,7 +214,9 @@ class _Deadline:
 
 @dataclass(frozen=True, slots=True)
 class Clock:
-    """`start_ns` is the monotonic time of the start; `wall_s` the same in Unix time."""
+    """A clock that counts from the start of the load. `start_ns` is that start on the
+    monotonic clock, and `wall_s` is the same moment in Unix time.
+    """
 
     start_ns: int
     wall_s: float
@@ -217,7 +225,8 @@ class Clock:
     @classmethod
     def starting_in(cls, delay_s: float, timer: PreciseTimer) -> "Clock":
         """Return a clock that starts `delay_s` seconds from now."""
-        gc.collect()  # now, so that no collection delays the start
+        # Collect garbage now, so that it does not delay the start of the load.
+        gc.collect()
         ahead_ns = int(delay_s * NS_PER_S)
         return cls(time.monotonic_ns() + ahead_ns, time.time() + delay_s, timer)
 
@@ -232,14 +241,17 @@ class Clock:
 
 @contextmanager
 def scheduling_policy() -> Iterator[str]:
-    """Apply the best policy that the system grants; yields its name."""
+    """Give this thread the lowest-latency CPU scheduling policy that the system allows,
+    for the duration of the `with` block. Yields the policy's name.
+    """
     if sys.platform != "linux":
         yield USUAL
         return
     usual, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
     name = USUAL
     try:
-        # Child processes get the default scheduling.
+        # SCHED_RESET_ON_FORK keeps child processes from inheriting the real-time
+        # policy.
         policy = os.SCHED_RR | os.SCHED_RESET_ON_FORK
         os.sched_setscheduler(0, policy, os.sched_param(1))
         name = REAL_TIME
@@ -260,9 +272,9 @@ def scheduling_policy() -> Iterator[str]:
 def short_collections() -> Iterator[None]:
     """Keep garbage collection pauses short during the load.
 
-    Objects from before the load are frozen. With Python's default thresholds, 700
-    sessions/s caused pauses of 8 ms twice a second and occasionally 40 ms, which is
-    more than a valid trial allows.
+    Existing objects are excluded from collection with `gc.freeze`, and the thresholds
+    are changed. With Python's default thresholds, a load of 700 sessions/s has pauses
+    of 8 ms twice a second, and occasionally 40 ms. Such pauses make a trial invalid.
     """
     usual = gc.get_threshold()
     gc.freeze()
@@ -299,11 +311,12 @@ def new_loop() -> asyncio.AbstractEventLoop:
 SESSIONS_UNDER_WAY_MAX = 20_000
 CORE_SHARE_MAX = 0.85
 CORE_BURST_S = 0.05
-"""CPU seconds beyond CORE_SHARE_MAX at which the generator drops new sessions.
+"""The load generator may use the fraction CORE_SHARE_MAX of a core, plus a burst of
+this many CPU seconds. Beyond that, it drops new sessions.
 
-On a saturated core it would read responses only after their timeouts, and any target
-would seem to collapse. The limit is lifted after a fault: retries against a failed
-server can fill any core, and every arrival counts towards the fault's impact.
+A saturated generator would read responses only after their timeouts, so any target
+would seem to collapse. The limit does not apply after a fault. Retries against a failed
+server can saturate any core, and dropping sessions would understate the fault's impact.
 """
 TICK_MS = 10.0  # the interval between samples of the event loop's lag
 CUT_SHORT = Answer(Outcome.UNKNOWN, error=INTERRUPTED)
@@ -333,8 +346,8 @@ class Counts:
 
 @dataclass(frozen=True, slots=True)
 class LoadReport:
-    """The result of a load: its statistics, facts to store with the trial, and its
-    clients' observations.
+    """The result of running a load: the generator's statistics, metadata to store with
+    the trial, and extra data that the clients collected.
     """
 
     load: LoadFacts
@@ -343,7 +356,7 @@ class LoadReport:
 
 
 class Generator:
-    """A load generator that drives one adapter from this process."""
+    """A load generator that runs in this process."""
 
     start_delay_s = 0.5
 
@@ -354,7 +367,9 @@ class Generator:
         visits: Sequence[Session],
         comes: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`comes` is called when each session is due; False skips the session."""
+        """Prepare to run the client sessions in `visits`. The callback `comes` is
+        called when each session is due, and returns False to skip that session.
+        """
         self._comes = comes
         self._scenario = scenario
         self._adapter = adapter
@@ -373,7 +388,7 @@ class Generator:
         """Each session's unanswered operation, with the time when it was first sent."""
 
     async def provision(self, progress: Progress) -> dict[str, float]:
-        """Create what customers need before the load; returns figures about it."""
+        """Create the customers' accounts, and return statistics about that work."""
         customers = self._scenario.customers
         return await self._adapter.provision(self._visits, customers, progress)
 
@@ -384,8 +399,9 @@ class Generator:
             self._end_at(min(self._last_step_ns, self._clock.now_ns()))
 
     def _end_at(self, end_ns: int) -> None:
-        """Start no step after `end_ns`. Responses are awaited for twice the SLO, by
-        which time they are late in any case."""
+        """Start no further step after `end_ns`. Responses are awaited for twice the
+        SLO's latency limit after that; a later response would miss the SLO anyway.
+        """
         slo_ns = int(self._scenario.objective.order_latency_ms * NS_PER_MS)
         self._last_step_ns, self._last_answer_ns = end_ns, end_ns + 2 * slo_ns
 
@@ -406,7 +422,7 @@ class Generator:
         return LoadReport(facts, {"generator_scheduling": scheduling})
 
     async def finish(self) -> None:
-        """Do nothing, because the caller owns the adapter."""
+        """Do nothing. The caller created the client adapter and must close it."""
 
     async def _run(self) -> LoadFacts:
         begun = dropped = 0
@@ -446,7 +462,7 @@ class Generator:
         return not is_overdrawn and len(self._under_way) < SESSIONS_UNDER_WAY_MAX
 
     async def _visit(self, session: Session) -> None:
-        """Run one session. Each step starts a think time after the last response."""
+        """Run one client session, pausing for a think time between its steps."""
         intended_ns = int(session.start_s * NS_PER_S)
         order: str | None = None
         for position, step in enumerate(session.steps):
@@ -468,7 +484,9 @@ class Generator:
                 return
 
     def _is_late(self, record: Record) -> bool:
-        """Return whether a record is an order after the warm-up that missed the SLO."""
+        """Return whether `record` is an order that missed the SLO, ignoring the
+        warm-up.
+        """
         scenario = self._scenario
         if record.operation != "place_order":
             return False
@@ -491,7 +509,8 @@ class Generator:
                 if not await self._may_retry(operation, answer, patience_ns):
                     break
         except asyncio.CancelledError:
-            # The run is stopped, and this request may have had an effect.
+            # The run is being stopped. Record the request in flight with an unknown
+            # outcome, because it may have had an effect.
             if answer is CUT_SHORT:
                 attempts.append(_attempt(sent_ns, self._clock.now_ns(), answer))
             self._history.record(
@@ -521,7 +540,8 @@ class Generator:
             return False
         again_ns = self._clock.now_ns() + int(_backoff_ms(rule, operation) * NS_PER_MS)
         if again_ns >= patience_ns:
-            # Wait for the operation's deadline, so that a timeout counts in full.
+            # There is no time for another attempt. Still wait until the deadline, so
+            # that the recorded latency is the client's full waiting time.
             await self._clock.sleep_until(patience_ns)
             return False
         await self._clock.sleep_until(again_ns)
@@ -574,7 +594,9 @@ def _attempt(sent_ns: int, ended_ns: int, answer: Answer) -> Attempt:
 
 
 def _backoff_ms(rule: RetryRule, operation: Operation) -> float:
-    """Return the delay before the next attempt, which is equal for all targets."""
+    """Return the delay before the next attempt. Its jitter is seeded by the operation,
+    so every target gets the same delays.
+    """
     if not rule.jitter:
         return rule.backoff_ms
     random = Random(f"{operation.step.reference}/{operation.attempt}")
@@ -582,8 +604,11 @@ def _backoff_ms(rule: RetryRule, operation: Operation) -> float:
 
 
 async def watch_lag(clock: Clock, out: LineWriter) -> None:
-    """Write one line per second, until cancelled: the lateness of every wake-up in
-    microseconds, and the process's CPU."""
+    """Measure the event loop's lag until cancelled.
+
+    The task wakes every TICK_MS. Once a second, it writes a line with the delay of each
+    wake-up in microseconds, and the CPU time that this process used.
+    """
     tick_ns = int(TICK_MS * NS_PER_MS)
     due_ns, second = max(0, clock.now_ns()) + tick_ns, 0
     lags_us: list[int] = []
@@ -605,7 +630,8 @@ async def watch_lag(clock: Clock, out: LineWriter) -> None:
                 write()
                 second = now_ns // NS_PER_S
             lags_us.append(max(0, now_ns - due_ns) // 1000)
-            # A long stall counts as one late wake-up for each tick that it missed.
+            # Advance from the scheduled time, not from now, so that a long stall is
+            # recorded once for every tick that it covered.
             due_ns += tick_ns
     except asyncio.CancelledError:
         write()  # the last, partial second
@@ -628,7 +654,7 @@ END = b"\r\n\r\n"
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """Requests per CPU second of the client, and its minimum latency in ms."""
+    """The HTTP client's own limits: requests per CPU second, and minimum latency."""
 
     requests_per_cpu_s: float
     floor_ms_p50: float
@@ -636,12 +662,15 @@ class Calibration:
 
 
 async def calibrate(client: str) -> Calibration:
-    """Measure a client for a second or two against a null server of its own."""
+    """Measure the overhead of the HTTP client named `client`, against a local server
+    that responds immediately. This takes a second or two.
+    """
     server = await asyncio.create_subprocess_exec(
         *(*PYTHON_MODULE, "chandlery.bench.load.generator"),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
-        start_new_session=True,  # this process handles Ctrl-C and then stops the server
+        # Keep Ctrl-C away from the server; this process stops the server itself.
+        start_new_session=True,
     )
     assert server.stdin is not None, "asked for above"
     assert server.stdout is not None, "asked for above"
@@ -678,7 +707,7 @@ async def _measure(url: str, name: str) -> Calibration:
 
 
 async def _busy(client: HttpClient) -> int:
-    """Send requests one after another until the time is over; returns their number."""
+    """Send requests one after another for BUSY_S seconds, and return their number."""
     count, end_s = 0, time.monotonic() + BUSY_S
     while time.monotonic() < end_s:
         await client.request("GET", "/")
@@ -687,7 +716,7 @@ async def _busy(client: HttpClient) -> int:
 
 
 class NullProtocol(asyncio.Protocol):
-    """Answers each GET once its headers end."""
+    """A minimal HTTP server that answers every GET with the same fixed response."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
@@ -708,7 +737,7 @@ class NullProtocol(asyncio.Protocol):
 
 
 async def serve() -> None:
-    """Serve until standard input ends."""
+    """Run the calibration server until standard input is closed."""
     loop = asyncio.get_running_loop()
     server = await loop.create_server(NullProtocol, "127.0.0.1", 0)
     print(server.sockets[0].getsockname()[1], flush=True)

@@ -6,22 +6,22 @@
     async with open_pool(settings) as pool:
         load = PoolLoad(pool, assignment, adapter)    # used like a `Generator`
 
-In each trial, the generators provision their shards' customers in sequence, because
-they may share a funding account. Their clock offsets are measured, they all start at
-the same time, and their raw samples are merged at the end. If a generator is lost, the
-trial fails; it never continues with fewer.
+Each generator simulates a subset of the customers, its shard. In each trial, the
+generators create their customers one after another, because they may share a funding
+account. Their clock offsets are then measured, they all start at the same time, and
+their raw samples are merged at the end. If a generator is lost, the trial fails.
 
 Each generator is a dask actor that lives in one worker process for the whole run. A
-worker gets only one, because several would share an interpreter. dask.distributed is
-an optional dependency that only this module imports.
+worker gets only one generator, because several would share an interpreter.
+dask.distributed is an optional dependency that only this module imports.
 
 A `LoadWorker` runs its shard in an event loop on a separate thread, so that dask's
-heartbeats and transfers do not block the load. Any remaining interference shows in the
-generator's lag. Its methods are coroutines that any loop may call. Samples are kept
-until they are fetched, in pieces of at most PIECE_BYTES.
+heartbeats and transfers do not block the load. Any remaining interference is measured
+as event loop lag. The worker's methods are coroutines that any event loop may call.
+Samples are kept until they are fetched, in pieces of at most PIECE_BYTES.
 
-A worker may run on another machine, so only plain values are exchanged, and the
-clients' credentials and funded accounts are sent by content.
+A worker may run on another machine, so only plain values are exchanged. Files with
+credentials and funded accounts are sent as bytes, not as paths.
 """
 
 import asyncio
@@ -93,8 +93,9 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """A worker's identity. All versions must be equal, or the schedules would
-    differ."""
+    """A load generator's software versions and hardware. All generators must run the
+    same chandlery version, or they could derive different schedules.
+    """
 
     version: str
     python: str
@@ -104,11 +105,12 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Assignment:
-    """One generator's part of a trial.
+    """One load generator's part of a trial.
 
-    The generator derives the schedule from `scenario`, `seed` and `designs`, and runs
-    shard `shard` of `shards`. `entrances` holds one descriptor per site, if there are
-    sites; all customers of a shard are then at the same site.
+    The generator derives the full schedule from `scenario`, `seed` and `designs`. The
+    customers are divided into `shards` groups, and the generator runs the group with
+    index `shard`. With geographic sites, `entrances` holds the target's descriptor for
+    each site, and all customers of a group are at the same site.
     """
 
     scenario: Scenario
@@ -123,8 +125,8 @@ class Assignment:
 
 @dataclass(frozen=True, slots=True)
 class Prepared:
-    """A shard's provisioning statistics, and the global customer number of each of its
-    accounts.
+    """The result of creating one load generator's customers: statistics about the work,
+    and the global customer number of each account.
     """
 
     figures: dict[str, float]
@@ -133,7 +135,7 @@ class Prepared:
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The result of a shard, and the sizes of its sample files in bytes."""
+    """One load generator's report, and the sizes of its sample files in bytes."""
 
     report: LoadReport
     files: dict[str, int]
@@ -149,7 +151,9 @@ def client_files(folder: Path) -> dict[str, bytes]:
 
 
 class LoadWorker:
-    """One generator. Each trial calls prepare, run, read and finish in order."""
+    """One load generator of a pool. Each trial calls `prepare`, `run`, `read` and
+    `finish`, in that order.
+    """
 
     def __init__(self) -> None:
         self._loop = new_loop()
@@ -172,16 +176,18 @@ class LoadWorker:
         return time.monotonic_ns(), time.time_ns()
 
     async def prepare(self, assignment: Assignment) -> Prepared:
-        """Connect to the target and provision this shard's customers."""
+        """Connect to the target, and create this generator's customers."""
         await self.finish()
         return await self._here(self._prepare(assignment))
 
     async def run(self, start_ns: int) -> Done:
-        """Run the shard, starting at this time of this machine's monotonic clock."""
+        """Run this generator's load from the local monotonic time `start_ns` on."""
         return await self._here(self._run(start_ns))
 
     async def progress(self, has_closed: bool = False) -> Counts:
-        """Return the load's counts. If `has_closed` is set, stop new arrivals first."""
+        """Return the operation counts so far. If `has_closed` is set, first stop
+        starting new sessions.
+        """
         if self._generator is None:
             return Counts()
         if has_closed:
@@ -194,7 +200,7 @@ class LoadWorker:
         return self._sizes()
 
     async def read(self, name: str, offset: int) -> bytes:
-        """Return the piece at `offset` of a file that is listed in `Done.files`."""
+        """Return up to PIECE_BYTES of the sample file `name`, starting at `offset`."""
         if Path(name).name != name:
             raise BenchError(f"'{name}' is not a sample file")
         with (self._folder / name).open("rb") as file:
@@ -280,7 +286,8 @@ class LoadWorker:
         if self._generator is None or self._adapter is None:
             raise BenchError("a generator is prepared before it runs")
         self._load_task = asyncio.current_task()
-        gc.collect()  # now, so that no collection delays the start
+        # Collect garbage now, so that it does not delay the start of the load.
+        gc.collect()
         timer = PreciseTimer()
         timer.open()
         ahead_s = (start_ns - time.monotonic_ns()) / NS_PER_S
@@ -292,7 +299,8 @@ class LoadWorker:
             timer.close()
             history.close()
             lag.close()
-        # Blocks are the same for all generators; the bench's own client records them.
+        # Leave out block records. All generators see the same blocks, and the
+        # coordinating process records them once.
         seen = [line for line in self._adapter.observations() if "final_ns" not in line]
         report.observations.extend(seen)
         return Done(report, self._sizes())
@@ -303,9 +311,11 @@ HERE = "processes of this machine"
 CONNECT_TIMEOUT_S = 30
 ANSWER_TIMEOUT_S = 30.0
 PREPARE_TIMEOUT_S = 600.0
-START_DELAY_S = 2.0  # time to notify every generator
+# Seconds allowed for sending the start time to every load generator.
+START_DELAY_S = 2.0
 FOLLOW_PERIOD_S = 0.25
-# The margin after the longest session, for a late start or a slow machine.
+# Extra seconds in the timeout for a whole load, to allow for a late start or a slow
+# machine.
 SPARE_S = 60.0
 SAME_FOR_ALL = ("gas_limit_of_an_order",)
 PINGS = 25
@@ -315,15 +325,20 @@ Moment = tuple[int, int, int]
 
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
-    """`count` generators: processes of this machine or, with the `address` of a
-    dask.distributed scheduler, its workers (None: all of them)."""
+    """How many load generators to use, and where.
+
+    Without an `address`, `count` local processes are started. With the `address` of a
+    dask.distributed scheduler, `count` of its workers are used, or all if `count` is
+    None.
+    """
 
     count: int | None
     address: str = ""
 
     def recorded(self, count: int) -> dict[str, Any]:
-        """Return the number and kind of generators for the manifest. The address is
-        omitted because it may become invalid.
+        """Return the number and kind of load generators, for the run's manifest. The
+        scheduler's address is left out, because it may have changed when the run is
+        resumed.
         """
         return {"count": count, "where": ELSEWHERE if self.address else HERE}
 
@@ -342,8 +357,9 @@ def worker_settings(count: int | None, address: str) -> WorkerSettings | None:
 def restored_settings(
     recorded: dict[str, Any] | None, settings: WorkerSettings | None
 ) -> WorkerSettings | None:
-    """Return the settings for a resumed or repeated run, which keeps its number of
-    generators. Raises BenchError if they were remote and no address is given.
+    """Return the load generator settings for resuming or repeating a run. The number of
+    generators stays as recorded. Raises BenchError if the run used remote generators
+    and no scheduler address is given.
     """
     if recorded is None:
         if settings is not None:
@@ -369,7 +385,7 @@ def restored_settings(
 
 
 class WorkerPool:
-    """The generators of a run, used for one trial after another."""
+    """The load generator processes of a run, which all of its trials reuse."""
 
     def __init__(self, members: Sequence[LoadWorker]) -> None:
         self.members = list(members)
@@ -379,7 +395,9 @@ class WorkerPool:
         return len(self.members)
 
     async def greet(self, own_version: str) -> None:
-        """Identify the generators; BenchError if one has another version."""
+        """Collect each load generator's versions and hardware. Raises BenchError if a
+        generator's chandlery version is not `own_version`.
+        """
         self.hellos = await _all([member.hello() for member in self.members])
         for number, hello in enumerate(self.hellos, 1):
             if hello.version != own_version:
@@ -389,13 +407,15 @@ class WorkerPool:
                 )
 
     async def close(self) -> None:
-        """Close every generator."""
+        """Shut down every load generator."""
         await _release([member.close() for member in self.members])
 
 
 class PoolLoad:
-    """The combined load of all generators in one trial. `counts` is updated every
-    FOLLOW_PERIOD_S, and `adapter` is the trial's own client, which does the audit.
+    """The combined load of all generators in one trial.
+
+    `counts` is updated every FOLLOW_PERIOD_S seconds. `adapter` is this process's own
+    client, which reads back the stored orders after the load.
     """
 
     start_delay_s = START_DELAY_S
@@ -415,8 +435,8 @@ class PoolLoad:
         self._has_closed = True
 
     async def provision(self, progress: Progress) -> dict[str, float]:
-        """Let each generator provision its customers, and register them all with the
-        auditing client.
+        """Let each load generator create its customers. Then pass all accounts to this
+        process's client, which needs them to check the stored orders.
         """
         prepared, count = list[Prepared](), len(self._pool)
         for shard, member in enumerate(self._pool.members):
@@ -449,17 +469,20 @@ class PoolLoad:
             raise
         finally:
             follower.cancel()
-            # The counts are only for monitoring; the samples are complete without them.
+            # Ignore errors of the progress poller. It only feeds the progress display
+            # and does not affect the samples.
             await asyncio.gather(follower, return_exceptions=True)
         await self._fetch([ended.files for ended in done], history, lag)
         return self._report([ended.report for ended in done])
 
     async def finish(self) -> None:
-        """Disconnect all generators from the target."""
+        """Disconnect all load generators from the target."""
         await _release([member.finish() for member in self._pool.members])
 
     async def _follow(self) -> None:
-        """Update the counts, and forward `stop_arrivals`, until cancelled."""
+        """Poll the load generators for their operation counts until cancelled. Each
+        poll also tells them whether `stop_arrivals` has been called.
+        """
         while True:
             members = self._pool.members
             found = await _all([m.progress(self._has_closed) for m in members])
@@ -471,8 +494,9 @@ class PoolLoad:
     async def _fetch(
         self, files: Sequence[dict[str, int]], history: LineWriter, lag: LineWriter
     ) -> None:
-        """Fetch every generator's files, given by name with their sizes, and merge
-        them."""
+        """Fetch and merge the sample files of all load generators. For each generator,
+        `files` maps its file names to their sizes.
+        """
         root = Path(tempfile.mkdtemp(prefix="chandlery-samples-"))
         folders = [root / f"generator-{number}" for number in range(1, len(files) + 1)]
         try:
@@ -487,7 +511,9 @@ class PoolLoad:
             shutil.rmtree(root, ignore_errors=True)
 
     def _report(self, reports: Sequence[LoadReport]) -> LoadReport:
-        """Combine the generators' reports, adding each one's facts and clock offset."""
+        """Combine the load generators' reports, and list each generator's hardware and
+        clock offset.
+        """
         loads = [report.load for report in reports]
         names = [str(report.facts["generator_scheduling"]) for report in reports]
         generators = [
@@ -520,7 +546,9 @@ class PoolLoad:
 
 
 def added_up(prepared: Sequence[Prepared]) -> dict[str, float]:
-    """Sum the generators' provisioning figures, taking the maximum of limits."""
+    """Sum the load generators' statistics on creating customers. For the values named
+    in SAME_FOR_ALL, such as the gas limit, take the maximum instead.
+    """
     figures: dict[str, float] = {}
     for one in prepared:
         for name, value in one.figures.items():
@@ -537,14 +565,14 @@ def longest_s(scenario: Scenario) -> float:
     return START_DELAY_S + scenario.phases.load_s + visit_s + SPARE_S
 
 
-# Calls to generators
+# Remote calls to the load generators
 
 
 async def _all(
     calls: Sequence[Awaitable[T]], timeout_s: float = ANSWER_TIMEOUT_S
 ) -> list[T]:
-    """Await one call per generator and return the results in order. The first error is
-    raised with its generator's number.
+    """Await one call per load generator, and return the results in order. The first
+    error is raised as a BenchError that names the generator.
     """
     tasks = [
         asyncio.create_task(_soon(call, number, timeout_s))
@@ -559,7 +587,7 @@ async def _all(
 
 
 async def _release(calls: Sequence[Awaitable[None]]) -> None:
-    """Await one call per generator, ignoring any that fail."""
+    """Await one cleanup call per load generator, ignoring failures."""
     waits = [_soon(call, number) for number, call in enumerate(calls, 1)]
     await asyncio.gather(*waits, return_exceptions=True)
 
@@ -567,7 +595,7 @@ async def _release(calls: Sequence[Awaitable[None]]) -> None:
 async def _soon(
     call: Awaitable[T], number: int, timeout_s: float = ANSWER_TIMEOUT_S
 ) -> T:
-    """Await a generator's call, or raise BenchError if it fails or times out."""
+    """Await a call to a load generator. Raises BenchError on failure or timeout."""
     try:
         async with asyncio.timeout(timeout_s):
             return await call
@@ -597,8 +625,11 @@ async def _copy(member: LoadWorker, number: int, path: Path, size: int) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Ping:
-    """One clock probe: our monotonic times of request and response, our wall time of
-    the response, and both clocks of the generator, all in nanoseconds.
+    """One request for a load generator's time; all values are nanoseconds.
+
+    `asked_ns` and `answered_ns` are the local monotonic times of the request and the
+    response. `wall_ns` is the local wall time of the response. The `their_*` fields are
+    the generator's clock readings.
     """
 
     asked_ns: int
@@ -615,8 +646,11 @@ class Ping:
 
 @dataclass(frozen=True, slots=True)
 class Offset:
-    """The generator's monotonic clock is `monotonic_ns` ahead of ours, and its wall
-    clock `wall_ms`, both within `known_to_ms` either way."""
+    """How far a load generator's clocks are ahead of this process's clocks.
+
+    `monotonic_ns` is the offset of the monotonic clock, and `wall_ms` that of the wall
+    clock. `known_to_ms` is the maximum error of both.
+    """
 
     monotonic_ns: int
     wall_ms: float
@@ -639,12 +673,14 @@ def offset_of(pings: Sequence[Ping]) -> Offset:
 
 
 async def _offset(member: LoadWorker, number: int) -> Offset:
-    """Measure the clock offset of one generator."""
+    """Measure the clock offset of one load generator."""
     pings = []
     for _ in range(PINGS):
         asked_ns = time.monotonic_ns()
         theirs = await _soon(member.now(), number)
-        wall_ns = time.time_ns()  # read first, so that a stall widens the error bound
+        # Read the wall clock before the monotonic clock, so that a stall between the
+        # two reads is included in the measured round-trip time.
+        wall_ns = time.time_ns()
         pings.append(Ping(asked_ns, time.monotonic_ns(), wall_ns, *theirs))
     return offset_of(pings)
 
@@ -653,8 +689,9 @@ async def _offset(member: LoadWorker, number: int) -> Offset:
 
 
 def merge_histories(folders: Sequence[Path], out: LineWriter) -> int:
-    """Merge the histories of all shards' folders (in order of shard), by the time the
-    outcome was known; returns the number of operations."""
+    """Merge the operation logs of all load generators, ordered by completion time.
+    `folders` must be in generator order. Return the number of operations.
+    """
     histories = (
         _in_order(_counted_back(folder, shard, len(folders)))
         for shard, folder in enumerate(folders)
@@ -667,15 +704,17 @@ def merge_histories(folders: Sequence[Path], out: LineWriter) -> int:
 
 
 def _counted_back(folder: Path, shard: int, shards: int) -> Iterator[Record]:
-    """Yield a shard's records with the customers' global numbers."""
+    """Yield one load generator's records, with its local customer numbers converted to
+    global ones.
+    """
     for record in iterate_records(folder / HISTORY):
         customer = customer_of(record.customer, shard, shards)
         yield replace(record, customer=customer)
 
 
 def _in_order(records: Iterable[Record]) -> Iterator[tuple[Moment, Record]]:
-    """Yield records sorted by the time their outcome was known. The input is nearly
-    sorted, except that a chain's receipts can be recorded slightly late.
+    """Yield records sorted by completion time. A bounded heap is enough, because the
+    input is nearly sorted: only a chain's receipts can be recorded slightly late.
     """
     waiting: list[tuple[Moment, Record]] = []
     for record in records:
@@ -689,7 +728,7 @@ def _in_order(records: Iterable[Record]) -> Iterator[tuple[Moment, Record]]:
 
 
 def merge_lags(folders: Sequence[Path], out: LineWriter) -> None:
-    """Write every generator's lag measurements, by second."""
+    """Merge the event loop lag samples of all load generators, ordered by time."""
     lines = [
         {**line, "generator": shard}
         for shard, folder in enumerate(folders)
@@ -704,7 +743,7 @@ def merge_lags(folders: Sequence[Path], out: LineWriter) -> None:
 
 @asynccontextmanager
 async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
-    """Open the pool that the settings describe, and close it afterwards."""
+    """Start a pool of load generators, and shut it down on exit."""
     distributed, count = _distributed(), settings.count
     if settings.address:
         async with (
@@ -720,7 +759,8 @@ async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
             processes=True,
             host="127.0.0.1",
             dashboard_address=None,
-            # The scheduler listens even without a dashboard, so give it a free port.
+            # The scheduler opens an HTTP port even without a dashboard, so let it pick
+            # a free one.
             scheduler_kwargs={"dashboard_address": "127.0.0.1:0"},
             memory_limit=0,
             local_directory=scratch,
@@ -803,8 +843,9 @@ async def _workers(client: Any, count: int | None) -> list[str]:
 
 
 class RemoteWorker:
-    """The methods of a LoadWorker in another process, as a dask actor. Its loss is only
-    detected as a ConnectionError when an answer is awaited."""
+    """A proxy for a `LoadWorker` that runs in another process as a dask actor. If that
+    process is lost, the next awaited call raises ConnectionError.
+    """
 
     def __init__(self, actor: Any) -> None:
         self._actor = actor
@@ -821,15 +862,18 @@ class RemoteWorker:
 
 @contextmanager
 def _ctrl_c_is_ours() -> Iterator[None]:
-    """Shield processes started in this block from the terminal's Ctrl-C, so that this
-    process can stop them in order. Here the signal is deferred until the block ends.
+    """Keep the terminal's Ctrl-C from reaching processes started in the `with` block.
+
+    This process can then stop them cleanly. A Ctrl-C that arrives during the block is
+    delivered to this process when the block ends.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     told: list[int] = []
     before = signal.signal(signal.SIGINT, lambda number, _: told.append(number))
-    # Starting the resource tracker later would unblock SIGINT in this thread.
+    # Start multiprocessing's resource tracker before blocking SIGINT, because starting
+    # it unblocks SIGINT in this thread.
     resource_tracker.ensure_running()
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
