@@ -1,8 +1,8 @@
 """Reads `descriptor.json`: a target's endpoints, control socket, components and links.
 
-The supervisors of both backends write this file. The benchmark defines its schema and
-has no other source of information about a target. Unknown fields are rejected, so that
-a newer format is not misread.
+The process supervisors of the centralized shop and of the chain both write this file.
+The benchmark defines its schema and has no other source of information about a target.
+Unknown fields are rejected, so that a newer format is not misread.
 """
 
 import re
@@ -23,12 +23,15 @@ if TYPE_CHECKING:
     from chandlery.bench.sites import Site
 
 SCHEMA = 1
-# The key in `software` for the time needed to detect a silent failure.
+# The key in `Descriptor.software` that describes the target's failure detection
+# timeouts.
 DETECTION = "failure detection"
 CHECKED_EVERY_S = 0.5  # the interval of the clients' health checks
 WORLDS = ("chain", "central")
 PROTOCOLS = ("jsonrpc", "http")
-SOCKET_PATH_BYTES_MAX = 100  # sun_path holds 108 with its terminating zero
+# Limit on the length of a Unix socket path; `sun_path` holds 108 bytes including the
+# NUL.
+SOCKET_PATH_BYTES_MAX = 100
 
 
 PLAIN = {
@@ -94,8 +97,8 @@ class Component:
     name: str
     """The unique name by which the supervisor knows the component."""
     role: str
-    """The role by which faults select it, such as `validator`, `server`, `web`,
-    `database`, `balancer`, `cache`, `edge` or `dns`.
+    """The component's role, which a scenario's faults use to select it. Examples are
+    `validator`, `server`, `web`, `database`, `balancer`, `cache`, `edge` and `dns`.
     """
     address: str | None = None
     """A validator's account address. Optional."""
@@ -106,16 +109,18 @@ class Link:
     """A network connection between two components."""
 
     source: str
-    """The component that dials."""
+    """The component that opens the connection."""
     target: str
     """The component that accepts the connection."""
     address: str
-    """The `HOST:PORT` that is dialled."""
+    """The `HOST:PORT` to which the connection is made."""
 
 
 @dataclass(frozen=True, slots=True)
 class ChainFacts:
-    """The identity of a chain, against which clients verify it."""
+    """The values that identify a chain, so that clients can verify that they use the
+    right one.
+    """
 
     chain_id: Annotated[int, Within(0, 2**63)]
     """The chain id."""
@@ -139,10 +144,10 @@ class Descriptor:
     rung: str
     """The name of the topology, such as `replicated`."""
     endpoints: tuple[Endpoint, ...]
-    """The addresses for clients. At least one is required."""
+    """The addresses to which clients send requests. At least one is required."""
     control: str | None
-    """The absolute path of the supervisor's control socket. Optional, but faults and
-    CPU measurements need it.
+    """The absolute path of the control socket of the target's process supervisor.
+    Optional, but fault injection and CPU measurements need it.
     """
     components: tuple[Component, ...]
     """The components of the target. The list may be empty."""
@@ -151,9 +156,11 @@ class Descriptor:
     chain: ChainFacts | None
     """The identity of the chain, present only if `world` is `chain`."""
     durability: str
-    """A description of when a write is acknowledged, which reports show."""
+    """A text for reports that says how durable a write is when it is acknowledged."""
     software: dict[str, str]
-    """The versions of the target's programs by name, which reports show. Optional."""
+    """The versions of the target's programs, by program name. Reports show them.
+    Optional.
+    """
 
     def as_json(self) -> dict[str, Any]:
         """Return the descriptor as JSON for the run's folder, without URL secrets."""
@@ -169,7 +176,9 @@ class Descriptor:
         return data
 
     def component_with(self, roles: tuple[str, ...]) -> Component | None:
-        """Return the first component that has the earliest matching role in `roles`."""
+        """Return the first component with a role in `roles`, trying the roles in the
+        given order.
+        """
         for role in roles:
             for component in self.components:
                 if component.role == role:
@@ -189,7 +198,7 @@ def load_descriptor(path: Path) -> Descriptor:
 
 
 def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
-    """Validate decoded JSON; the error names the first wrong field."""
+    """Build a descriptor from decoded JSON. Raises BenchError for an invalid field."""
     fields = Fields(data, where)
     fields.expect(Descriptor.__slots__)
     schema = fields.integer("schema")
@@ -214,7 +223,9 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
     )
     fields.finish()
     if world == "central" and not descriptor.component_with(("database",)):
-        # An existing PostgreSQL is not a component, so its links cannot be cut.
+        # The shop uses an external PostgreSQL server, which is not one of its
+        # components. Drop the links to that server, because faults cannot be injected
+        # into them.
         links = tuple(link for link in descriptor.links if link.target != "database")
         descriptor = replace(descriptor, links=links)
     _validate_names(descriptor, where)
@@ -222,8 +233,8 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
 
 
 def node_url(url: str) -> str:
-    """Drop the slash of an empty URL path, but keep any other trailing slash, because a
-    proxy may serve /eth/ and not /eth.
+    """Remove the trailing slash from a URL whose path is just "/". Other trailing
+    slashes are kept, because a proxy may serve /eth/ but not /eth.
     """
     return url.removesuffix("/") if urlsplit(url).path == "/" else url
 
@@ -282,11 +293,12 @@ def _validate_names(descriptor: Descriptor, where: str) -> None:
         raise BenchError(f"{where}: component '{unknown[0]}' is not in components")
 
 
-# The components and roles of each topology. The benchmark imports neither backend, so
-# they are repeated here, and a test compares them with the real topologies.
+# The components and roles of each centralized topology. They are duplicated here
+# because the benchmark does not import the shop's code. A test checks that the two
+# copies match.
 PRIMARY = "primary"  # whichever database is currently the primary
 STANDBY = "standby"  # any database of a cluster that is not the primary
-PLACE = "place"  # the role of a fault's target when that is a whole site
+PLACE = "place"  # The role recorded for a fault that hits a whole geographic site.
 # Maps component names to roles. "primary" is listed as a component of its own.
 ComponentRoles = Mapping[str, str]
 
@@ -368,7 +380,9 @@ def drawn_places(
 
 
 def drawn_part(name: str, role: str, rung: str = "") -> dict[str, Any]:
-    """Return a healthy component's diagram entry, enlarged in `vertical`."""
+    """Return the diagram entry of a healthy component. In the `vertical` topology,
+    which uses bigger machines, the entry is marked as big.
+    """
     kind = role if role in (PEOPLE, *ROLES - {"web"}) else "server"
     part = {"id": name, "kind": kind, "label": label_of(name), "state": "up"}
     return {**part, "big": True} if rung == BIGGER and role != PEOPLE else part

@@ -78,23 +78,29 @@ LAG = "lag.jsonl"
 COMPONENTS = "components.jsonl"
 EVENTS = "events.jsonl"
 OBSERVATIONS = "observations.jsonl"
-NOW = "now.json"  # the unanswered operations, while the load runs
-BY_HAND = "by-hand.jsonl"  # faults that were injected from the live page
+# The operations in progress, for the live web page. It exists only during the load.
+NOW = "now.json"
+# The log of faults that a user injected manually from the live web page.
+BY_HAND = "by-hand.jsonl"
 PLACES = "places.json"  # the components at each site, if there are sites
 RELAY, PACKETS = (
     "relay",
     "packets",
-)  # the link emulation methods, stored in a trial's `links`
+)  # Names of the two ways to emulate network delay: per byte stream or per packet.
 AUDIT = "audit.json"
-# The facts known before the load, which are all that an interrupted trial has.
+# Trial metadata written before the load. An interrupted trial has this file, but no
+# trial.json.
 STARTED = "started.json"
 WHOLE = "trial.json"  # written last, so its presence marks a complete trial
-ELSEWHERE = "workers of a scheduler"  # the manifest's value for remote generators
+# The manifest's description of load generators that ran on a dask cluster.
+ELSEWHERE = "workers of a scheduler"
 IDLE_CORES = "idle_cores"
-SHELF_CPU_MS = "shelf_cpu_ms"  # the manifest key for a catalogue read's CPU time
+# The key under which a trial stores the CPU time of one catalogue read.
+SHELF_CPU_MS = "shelf_cpu_ms"
 TRIAL = "trial"
 PROBE = "knee"
-FILE_BYTES_MAX = 1024**3  # per file; an audit holds every order of a trial
+# Size limit for reading a JSON file. It is large because audit.json holds every order.
+FILE_BYTES_MAX = 1024**3
 
 
 class RunFolder:
@@ -136,11 +142,13 @@ class RunFolder:
         return self._numbered(target, TRIAL, number)
 
     def probe(self, target: str, number: int) -> Path:
-        """Return the folder of a load sweep's probe, creating it if necessary."""
+        """Return the folder of one load sweep measurement, creating it if necessary."""
         return self._numbered(target, PROBE, number)
 
     def finished(self, target: str, kind: str) -> list[tuple[int, Path]]:
-        """Return the numbers and folders of the complete trials or probes."""
+        """Return the numbers and folders of a target's completed measurements. `kind`
+        is TRIAL for trials, or PROBE for load sweep measurements.
+        """
         found = self.numbered(target, kind)
         return [(n, path) for n, path in found if (path / WHOLE).is_file()]
 
@@ -154,7 +162,9 @@ class RunFolder:
         ]
 
     def numbered(self, target: str, kind: str) -> list[tuple[int, Path]]:
-        """Return all trial or probe folders by number, ignoring renamed copies."""
+        """Return the numbers and paths of a target's folders named `kind`-N, sorted by
+        N. Folders with any other suffix are ignored.
+        """
         folders = (self.path / "targets" / target).glob(f"{kind}-*")
         numbers = [(path.name.removeprefix(f"{kind}-"), path) for path in folders]
         return sorted((int(n), p) for n, p in numbers if n.isascii() and n.isdecimal())
@@ -177,8 +187,10 @@ def _stamp() -> str:
 
 
 def folder_for(kind: str, run: Path | None, root: Path) -> Path:
-    """Return the folder for additional results: the given run, or else a new folder in
-    `root` to which `latest` does not point.
+    """Return the folder for the results of a command such as `cost` or `spof`.
+
+    This is `run` if given, and otherwise a new folder in `root`. The `latest` symlink
+    is not changed.
     """
     if run is not None:
         return RunFolder.open(run).path
@@ -193,8 +205,9 @@ def folder_for(kind: str, run: Path | None, root: Path) -> Path:
 
 
 def write_json(path: Path, data: Any, private: bool = False) -> None:
-    """Write a JSON file atomically, indented and in the given order; only the owner can
-    read a `private` one. Raises StorageError, and leaves an earlier file as it is."""
+    """Write an indented JSON file atomically. If `private` is set, only the owner can
+    read it. On failure, raises StorageError and leaves any existing file unchanged.
+    """
     partial = path.with_name(path.name + ".partial")
     try:
         partial.unlink(missing_ok=True)
@@ -208,7 +221,7 @@ def write_json(path: Path, data: Any, private: bool = False) -> None:
 
 
 def read_json(path: Path) -> Any:
-    """Read a JSON file; BenchError says which one is missing or broken."""
+    """Read a JSON file. Raises BenchError if the file is missing or invalid."""
     try:
         size = path.stat().st_size
     except OSError as error:
@@ -227,7 +240,8 @@ def _point_latest(root: Path, name: str) -> None:
 
 NS_PER_S = 1_000_000_000
 NS_PER_MS = 1_000_000
-INTERRUPTED = "interrupted"  # the error of a request cancelled by stopping the run
+# The error text of a request that was cancelled because the run was stopped.
+INTERRUPTED = "interrupted"
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,10 +256,10 @@ class Attempt:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One operation of one session, stored as a line of `history.jsonl`.
+    """One operation of one client session, stored as a line of `history.jsonl`.
 
-    Times are nanoseconds since the start of the load, on the generator's monotonic
-    clock. Latency is computed from them, so anybody can check a figure.
+    Times are nanoseconds since the start of the load, on the load generator's monotonic
+    clock. All latencies are computed from these times, so anybody can check a result.
 
     `intended_ns` is the scheduled start, and `sent_ns` the time of the first request.
     `accepted_ns` is when the target first confirmed receipt, or None if it did not.
@@ -281,7 +295,7 @@ class Record:
 
     @property
     def lag_ns(self) -> int:
-        """The delay with which the generator sent the first request."""
+        """How long after its scheduled time the first request was sent."""
         return self.sent_ns - self.intended_ns
 
     @property
@@ -299,7 +313,8 @@ def encode_record(record: Record) -> bytes:
     digits beyond 2**53.
     """
     data = dict(zip(FIELDS, _values_of(record), strict=True))
-    data["attempts"] = [  # orjson is slow with dataclasses that have slots
+    # Build the dictionaries by hand, because orjson is slow with slotted dataclasses.
+    data["attempts"] = [
         {
             "sent_ns": a.sent_ns,
             "ended_ns": a.ended_ns,
@@ -313,7 +328,7 @@ def encode_record(record: Record) -> bytes:
 
 
 def decode_record(line: bytes, where: str) -> Record:
-    """Decode a record, or raise a BenchError that names its location `where`."""
+    """Decode one JSON line. Raises BenchError, quoting `where`, if it is invalid."""
     try:
         data: dict[str, Any] = orjson.loads(line)
         amount = data.pop("amount")
@@ -333,8 +348,7 @@ COMPRESS_ABOVE_BYTES = 16 << 20
 
 
 class LineWriter:
-    """Appends records or plain objects to one file. Raises StorageError where it cannot
-    be written."""
+    """Appends JSON lines to one file. Write errors raise StorageError."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -377,7 +391,8 @@ class LineWriter:
                 while block := plain.read(1 << 20):
                     out.write(block)
         except OSError:
-            packed.unlink(missing_ok=True)  # the plain file holds everything
+            # Compression failed; keep the uncompressed file, which is complete.
+            packed.unlink(missing_ok=True)
         else:
             self._path.unlink()
 
@@ -419,8 +434,11 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OrderFact:
-    """One order as the target reports it after the run. `customer` is -1 if it belongs
-    to none of the run's customers; `amount` is in the smallest unit."""
+    """One order as the target reports it after the run.
+
+    `customer` is -1 if the buyer is not one of the run's customers. `amount` is in the
+    currency's smallest unit.
+    """
 
     order: str
     reference: str
@@ -432,7 +450,9 @@ class OrderFact:
 
 @dataclass(frozen=True, slots=True)
 class Witness:
-    """The digest, position and order count that one node or replica reports."""
+    """The state that one node or database replica reports, for comparison with the
+    others: its order count, its position in the log or chain, and a digest.
+    """
 
     component: str
     orders: int
@@ -456,7 +476,7 @@ class Audit:
 
 
 def audit_json(audit: Audit) -> dict[str, Any]:
-    """Return the audit as JSON for storage, with amounts as strings."""
+    """Return an `Audit` as JSON data for storage, with amounts as strings."""
     data = asdict(audit)
     data["held"] = None if audit.held is None else str(audit.held)
     for order in data["orders"]:
@@ -472,9 +492,9 @@ KINDS = ("buy", "look")
 class Act:
     """One action in the browser, stored as a line of `page.jsonl`.
 
-    Times are seconds since the start of the load. `ended_s` is None if the action timed
-    out. `lost_page` is set if the browser lost the shop's page meanwhile, and `order`
-    is the order number that the page showed.
+    Times are seconds since the start of the load. `ended_s` is None if the action never
+    finished. `lost_page` is set if the shop's page failed to load during the action.
+    `order` is the order number that the page showed.
     """
 
     kind: str
@@ -494,8 +514,10 @@ def plain(value: object) -> Any:
 
 
 def restored(kind: Any, data: Any) -> Any:
-    """Rebuild a value of type `kind` from JSON. Missing fields take their defaults, and
-    null becomes a new instance of a class that is not a dataclass.
+    """Rebuild a value of type `kind` from JSON data.
+
+    Missing dataclass fields take their defaults. Objects that `plain` replaced with
+    null, such as histograms, become new empty instances.
     """
     inner = get_args(kind)
     origin = get_origin(kind)
@@ -523,7 +545,9 @@ def restored(kind: Any, data: Any) -> Any:
 
 
 def read_typed(path: Path, kind: Any, what: str) -> Any:
-    """Read a JSON file as type `kind`, or raise BenchError with the text `what`."""
+    """Read a JSON file as type `kind`. If the content does not fit, raise BenchError
+    with `what` in its message.
+    """
     data = read_json(path)
     try:
         return restored(kind, data)
@@ -531,8 +555,8 @@ def read_typed(path: Path, kind: Any, what: str) -> Any:
         raise BenchError(f"{path} {what}: {shown_error(error)}", Exit.STORAGE) from None
 
 
-# The manifest describes the machine only by what affects the results, without host or
-# user names.
+# Machine information for the run's manifest. It covers only what affects the results,
+# and includes no host or user names.
 PACKAGES = (
     "chandlery",
     "aiohttp",
@@ -607,14 +631,18 @@ def cpu_model() -> str:
 
 KEPT_MAX = 200_000
 NONE = -1  # stands for None in a column of times or order numbers
-ODD = -2  # marks an order id that is not a plain integer
+# In the column of order ids, marks an id that is not an integer and is stored
+# separately.
+ODD = -2
 REFERENCE_BYTES = 32
 NUMBERS = ("session", "customer", "intended_ns", "sent_ns", "accepted_ns", "final_ns")
 REPEATED = ("step", "operation", "visit", "outcome", "quantity", "amount")
 
 
 def read_history(path: Path) -> Sequence[Record]:
-    """Read the complete records of a history file, into columns if it is long."""
+    """Read the operation records of a history.jsonl file. More than KEPT_MAX records
+    are stored in columns, to save memory.
+    """
     records, first = iterate_records(path), list[Record]()
     for record in records:
         first.append(record)
@@ -626,14 +654,16 @@ def read_history(path: Path) -> Sequence[Record]:
 def chosen(
     records: Sequence[Record], keep: Callable[[Record], bool]
 ) -> Sequence[Record]:
-    """Return the records that satisfy `keep`, without copying a columnar history."""
+    """Return the records for which `keep` is true. If `records` is a `History`, the
+    result shares its storage instead of copying it.
+    """
     if isinstance(records, History):
         return records.where(keep)
     return [record for record in records if keep(record)]
 
 
 class _Codes:
-    """A dictionary encoder that stores each distinct value once."""
+    """Maps each distinct value to a small integer, so that the value is stored once."""
 
     def __init__(self) -> None:
         self.values: list[Any] = []
@@ -693,7 +723,7 @@ class _Columns:
         return None if order == NONE else str(order)
 
     def reference(self, place: int) -> str:
-        """Return the original reference of a row."""
+        """Return the order reference (idempotency key) of the row at index `place`."""
         if place in self.odd_references:
             return self.odd_references[place]
         start = place * REFERENCE_BYTES
@@ -729,7 +759,8 @@ def _begin(row: Any, columns: _Columns, place: int) -> None:
     object.__setattr__(row, "place", place)
 
 
-# A view of one row that decodes each field on access, since most are never read.
+# A `Record` subclass that reads its fields from one row of the columns. Fields are
+# decoded on access, because most are never read.
 _Row: Callable[[_Columns, int], Record] = type(
     "_Row",
     (Record,),
@@ -747,7 +778,7 @@ _Row: Callable[[_Columns, int], Record] = type(
 
 
 class History(Sequence[Record]):
-    """A sequence of records, or a selection of them, backed by columns."""
+    """A sequence of operation records, stored in columns to save memory."""
 
     def __init__(self, columns: _Columns, places: Sequence[int]) -> None:
         self._columns = columns
@@ -794,7 +825,9 @@ def _number(order: str | None) -> int:
 
 
 def _packed(reference: str) -> bytes | None:
-    """Return a hex reference as bytes, or None if it would not round-trip."""
+    """Convert an order reference from hex to 32 bytes. Return None if converting back
+    would not give exactly the same string.
+    """
     try:
         packed = bytes.fromhex(reference)
     except ValueError:
@@ -815,11 +848,11 @@ class RawTrial:
     audit: Audit | None
     facts: dict[str, Any]
     by_hand: int = 0
-    """Number of times that a fault was injected or undone from the live page."""
+    """Number of times that a user manually injected or undid a fault in the trial."""
 
 
 def read_trial(folder: Path) -> RawTrial:
-    """Read one trial's folder; BenchError names what is missing or broken."""
+    """Read one trial's samples. Raises BenchError if a file is missing or invalid."""
     records, lag = read_history(folder / HISTORY), read_lines(folder / LAG)
     is_torn = not (folder / WHOLE).exists() and (folder / STARTED).exists()
     return RawTrial(
@@ -839,8 +872,8 @@ def read_trial(folder: Path) -> RawTrial:
 def _torn_facts(
     folder: Path, records: Sequence[Record], lag: list[dict[str, Any]]
 ) -> dict[str, Any]:
-    """Reconstruct the facts of an interrupted trial. `interrupted_s` is the time of its
-    last record.
+    """Reconstruct the metadata of an interrupted trial, which has no trial.json.
+    `interrupted_s` is set to the time of the trial's last record.
     """
     end_s = max((record.final_ns / NS_PER_S for record in records), default=0.0)
     load = {
@@ -859,7 +892,9 @@ def _torn_facts(
 
 
 def read_audit(path: Path) -> Audit | None:
-    """Return the stored audit, or None if there is none."""
+    """Read the target's final orders, money and stock from a file; None if it is
+    absent.
+    """
     if not path.exists():
         return None
     audit: Audit = read_typed(path, Audit, "is not an audit")
