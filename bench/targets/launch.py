@@ -7,14 +7,14 @@
 This module also deploys the shop, copies orders and prepares the storefront.
 
 Every target is started with the commands that users type, in a new temporary folder
-(control sockets need short paths) that is deleted afterwards. The supervisor runs in
-its own process group, so Ctrl-C reaches only the benchmark, which then stops the target
-cleanly. If the benchmark is killed, Linux sends the supervisor SIGTERM
-(PR_SET_PDEATHSIG).
+(control sockets need short paths) that is deleted afterwards. The target's process
+supervisor runs in its own process group. Ctrl-C therefore reaches only the benchmark,
+which then stops the target cleanly. If the benchmark is killed, Linux sends the
+supervisor SIGTERM (PR_SET_PDEATHSIG).
 
-Fault injection is prepared before the start. Relays are inserted into a chain's mesh by
-replacing the peer addresses in each node's settings. Either node of a pair may dial, so
-each direction has its own relay.
+Fault injection is prepared before the start. To inject network faults into a chain, TCP
+proxies ("relays") can be put between its nodes by replacing the peer addresses in each
+node's settings. Either node of a pair may dial, so each direction has its own relay.
 """
 
 import asyncio
@@ -66,10 +66,11 @@ START_TIMEOUT_S = 120.0
 PROBE_TIMEOUT_S = 2.0
 POLL_S = 0.1
 LISTENS = re.compile(r"^(http://127\.0\.0\.1:[0-9]+)$", re.MULTILINE)
-# A socket path has at most 107 bytes, and HAProxy's adds up to 66 to this folder's.
+# Maximum path length of the system's temporary folder. A Unix socket path has at most
+# 107 bytes, and HAProxy's socket lies up to 66 bytes below that folder.
 TEMPORARY_BYTES_MAX = 40
 INIT_TIMEOUT_S = 90.0
-# An entry of [p2p] peers: "0x<address>@host:port".
+# Matches a peer in the [p2p] section of node.toml: "0x<address>@host:port".
 PEER = re.compile(r'"(0x[0-9a-fA-F]{40})@([^:"]+):(\d+)"')
 DEPLOY_TIMEOUT_S = 90.0
 COPY_TIMEOUT_S = 90.0
@@ -85,8 +86,11 @@ _LIBC = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """A ready target: its descriptor, the folder of its client files, and its
-    fault-injection tools. `distances` emulates the delays between its sites.
+    """A target that is running and ready.
+
+    `folder` holds the files that its clients need, such as credentials. `equipment`
+    holds the fault-injection tools. `distances` emulates the delays between its
+    geographic sites.
     """
 
     name: str
@@ -97,11 +101,11 @@ class Running:
 
 
 class Launcher:
-    """Starts one target, prepared for the given kinds of faults, and stops it again,
-    even after an error.
+    """Starts one target with support for the given kinds of faults, and stops it again.
 
-    `has_cgroups` puts the components into cgroups; by default, that depends on whether
-    links will be cut. `sites` spreads the components over several sites.
+    `has_cgroups` puts each component into a cgroup. By default, cgroups are used if
+    `faults` includes a network fault. `sites` spreads the components over several
+    geographic sites.
     """
 
     def __init__(
@@ -118,7 +122,8 @@ class Launcher:
         self._distances: Distances | None = None
         self._truth = truth  # the configuration of a synthetic target, as JSON
         self._folder = short_folder(f"chandlery-{name[:12]}-")
-        # Servers that refuse to run as root run as another user, who needs access.
+        # Let other users enter the folder. Servers that refuse to run as root are
+        # started as another user.
         self._folder.chmod(0o711)
         self._log_folder = log_folder
         self._faults = faults
@@ -176,7 +181,9 @@ class Launcher:
         )
 
     async def _put_apart(self) -> None:
-        """Assign the components to sites and set up the relays between the sites."""
+        """Assign the components to sites, and set up the proxies that delay traffic
+        between the sites.
+        """
         from chandlery.bench.faults.distances import Distances
         from chandlery.bench.sites import placement
 
@@ -192,7 +199,9 @@ class Launcher:
         self._environment["LD_PRELOAD"] = ":".join(preloaded)
 
     async def _settle(self, home: Path, site_of: Mapping[str, int]) -> None:
-        """Switch the primary over to the database that the site placement expects."""
+        """Make sure that the first database is the primary, switching over if
+        necessary. The placement of components on sites assumes this.
+        """
         locate = primary_locator(home)
         wanted = next((name for name in site_of if name.startswith("db")), "")
         if locate is None or await locate(PRIMARY) in (wanted, None):
@@ -206,8 +215,9 @@ class Launcher:
                 await asyncio.sleep(POLL_S)
 
     async def _prepare(self, home: Path) -> None:
-        """Set up the cgroups, relays, small disks and clocks that the faults need, as
-        far as this machine and the target allow.
+        """Set up the cgroups, TCP proxies, small disks and adjustable clocks that the
+        planned faults need. Tools that this machine or the target does not support are
+        skipped.
         """
         equipment, faults = self._equipment, self._faults
         if self._has_cgroups and no_cgroups() is None:
@@ -219,7 +229,7 @@ class Launcher:
         if self._sites:
             await self._put_apart()
         has_relays = "delay" in faults or (cuts_links and equipment.cgroups is None)
-        # links between sites already have relays
+        # With geographic sites, the links between sites already go through TCP proxies.
         has_relays = has_relays and not self._sites
         has_disks = DISK_FULL in faults and no_disks() is None
         if self.spec.kind != "validators" or not (has_relays or has_disks):
@@ -234,8 +244,11 @@ class Launcher:
                 equipment.disks[part.name] = disk
 
     async def _open_gateway(self, descriptor: Descriptor, home: Path) -> None:
-        """Start the clients' verifying gateway and write its address to a file."""
-        from chandlery.bench.clients.chain import GATEWAY  # this module loads slowly
+        """Start `chandlery gateway`, the client-side proxy that verifies the nodes'
+        responses, and write its address to a file.
+        """
+        # Imported here because it loads slowly.
+        from chandlery.bench.clients.chain import GATEWAY
 
         assert descriptor.chain is not None
         words = ["gateway", "--trust", descriptor.chain.genesis, "--port", "0"]
@@ -295,7 +308,8 @@ def network_words(spec: TargetSpec) -> list[str]:
     """Return the target's configuration as options of `network up` and `init`."""
     words = ["--validators", str(spec.validators), "--rpc-port", "0", "--p2p-port", "0"]
     for option in spec.options:
-        if option == PROVEN:  # this option configures only the clients
+        # This option affects only the clients, so it is not passed to the nodes.
+        if option == PROVEN:
             continue
         is_plain = option == "plain"
         words += ["--no-peer-tls"] if is_plain else ["--executor", option]
@@ -354,8 +368,9 @@ async def _accepts(url: str) -> bool:
 
 
 async def relay_mesh(folder: Path) -> Relays:
-    """Insert relays into all links of the network in `folder`, which was created but is
-    not running."""
+    """Route all peer connections of the network in `folder` through TCP proxies, by
+    editing each node's settings. The network must exist but must not be running yet.
+    """
     descriptor = load_descriptor(folder / "descriptor.json")
     names = {
         (component.address or "").lower(): component.name
@@ -393,12 +408,14 @@ async def _redirect(
 async def deploy_shop(
     url: str, accounts: Path, shop_file: Path, log_folder: Path
 ) -> None:
-    """Deploy the shop on a chain and store the command's output; TargetError if that
-    fails."""
+    """Deploy the shop contract, and write the deploy command's JSON output to
+    `shop_file`. Raises TargetError on failure.
+    """
     words = ["shop", "deploy", "--accounts", str(accounts), "--json"]
     log = log_folder / "deploy.log"
     log.unlink(missing_ok=True)
-    # Every user of the machine can see command lines, and the URL may hold a secret.
+    # Pass the URL in an environment variable. It may contain a secret, and command
+    # lines are visible to every user of the machine.
     child = await run_command(words, log, DEPLOY_TIMEOUT_S, {VARIABLE: url})
     shop_file.write_text(child.output_json())
 
@@ -415,8 +432,8 @@ async def copy_orders(source: Running, target: Running, log_folder: Path) -> int
 
 @dataclass(frozen=True, slots=True)
 class Storefront:
-    """The URL of the storefront. `key` is the private key of a customer with play
-    money, or empty if customers register on the page.
+    """The URL of the storefront. On a chain, `key` is the private key of a funded demo
+    account. It is empty for the centralized shop, where customers register on the page.
     """
 
     url: str
@@ -429,8 +446,9 @@ class Storefront:
 
 
 def open_storefront(running: Running) -> Storefront:
-    """Return the storefront's address. On a chain, first set the delivery key and
-    publish the shop's address. Raises BenchError if that fails.
+    """Return the storefront's URL and demo key. On a chain, first set the public key
+    for encrypting delivery addresses, and tell the storefront the contract's address.
+    Raises BenchError on failure.
     """
     url = running.descriptor.endpoints[0].url.rstrip("/")
     if running.descriptor.world == "central":
@@ -460,7 +478,9 @@ def open_storefront(running: Running) -> Storefront:
 
 
 async def with_client_versions(descriptor: Descriptor) -> Descriptor:
-    """Return the descriptor with the nodes' client versions, build and round timer."""
+    """Return the descriptor with more entries in `software`: the nodes' versions,
+    whether they are compiled, and the consensus round timeout.
+    """
     nodes = Nodes([endpoint.url for endpoint in descriptor.endpoints])
     await nodes.open()
     versions: dict[str, None] = {}
@@ -520,7 +540,7 @@ class Child:
     def __init__(
         self, argv: list[str], log: Path, environment: Mapping[str, str] | None = None
     ) -> None:
-        """`environment` is added to this process's own."""
+        """Prepare the command. `environment` is added to the inherited variables."""
         self._argv = argv
         self._log = log
         self._environment = environment or {}
@@ -551,7 +571,9 @@ class Child:
         return self._process.pid
 
     async def wait(self, timeout_s: float) -> int:
-        """Wait for the process's exit code, or stop it and raise TargetError."""
+        """Wait for the process to exit, and return its exit code. On timeout, stop the
+        process and raise TargetError.
+        """
         assert self._process is not None, "start() comes first"
         try:
             async with asyncio.timeout(timeout_s):
@@ -610,7 +632,7 @@ async def run_command(
     timeout_s: float,
     environment: Mapping[str, str] | None = None,
 ) -> Child:
-    """Run one of our own commands to its end; TargetError if it fails."""
+    """Run a `chandlery` subcommand to completion. Raises TargetError if it fails."""
     child = Child([*console_command(), *words], log, environment)
     await child.start()
     try:

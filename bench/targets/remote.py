@@ -1,14 +1,15 @@
-"""Remote targets: a chain given by URLs, or either backend given by a descriptor.
+"""Remote targets: a chain given by URLs, or any shop given by a descriptor file.
 
-The run neither starts nor stops them, so trials do not get fresh processes, and the
-report says so. A target given by URL has no supervisor, and therefore no faults or CPU
-figures; its finality is whatever the endpoint promises.
+The benchmark neither starts nor stops a remote target. Trials therefore do not get
+fresh processes, and the report says so. A target given by URL has no process
+supervisor, so faults cannot be injected and CPU time is not measured. The finality of
+its blocks depends on that chain's consensus.
 
-On a chain, every trial deploys a new shop. Funds come from the first of these sources:
-the file that the user names, the file next to the descriptor, or the ten accounts that
-development chains fund (anvil, Hardhat, `chandlery dev`). If those ten are empty, as
-with geth --dev, the node is asked to fund them from an account that it manages. That
-happens only on development chain ids, so no real money is spent.
+On a chain, every trial deploys a new shop. Funds come from the first available source:
+the file that the user names, the file next to the descriptor, or the ten standard
+accounts of development chains (anvil, Hardhat, `chandlery dev`). If those ten accounts
+are empty, as with geth --dev, the node is asked to fund them from an account that it
+manages. That happens only on development chain ids, so no real money is spent.
 """
 
 import asyncio
@@ -53,10 +54,12 @@ DURABILITY_BY_URL = (
 )
 DEVELOPMENT_MNEMONIC = "test test test test test test test test test test test junk"
 DEVELOPMENT_ACCOUNTS = 10
-DEVELOPMENT_CHAINS = (1337, 31337)  # geth --dev; anvil, Hardhat and chandlery dev
+# Chain ids of development chains: 1337 is geth --dev, and 31337 is anvil, Hardhat and
+# `chandlery dev`.
+DEVELOPMENT_CHAINS = (1337, 31337)
 GIFT_WEI = (
     900 * 10**18
-)  # ten of these are less than the balance of a development account
+)  # Sent to each of ten accounts; one development account can afford the total.
 PAID_TIMEOUT_S = 30.0
 POLL_S = 0.1
 
@@ -100,7 +103,7 @@ class Remote:
         return Running(self._spec.name, described, self._folder)
 
     async def stop(self) -> None:
-        """Delete the files written here; the target keeps running."""
+        """Delete the local temporary files. The remote target keeps running."""
         shutil.rmtree(self._folder, ignore_errors=True)
 
 
@@ -152,7 +155,9 @@ def _hash_of(block: Any) -> str:
 
 
 def with_accounts(specs: list[TargetSpec], accounts: str) -> list[TargetSpec]:
-    """Return the targets, with the file of funded accounts set on the remote ones."""
+    """Return the targets, with `accounts` (the path of a file of funded accounts) set
+    on each remote target.
+    """
     return [replace(s, accounts=accounts) if s.is_remote else s for s in specs]
 
 
@@ -175,9 +180,12 @@ def make_launcher(
 async def funded_accounts_file(
     url: str, named: str, beside: Path | None, folder: Path
 ) -> Path:
-    """Return a file with at least two funded accounts, or raise TargetError.
+    """Return the path of a file with at least two funded accounts, or raise
+    TargetError.
 
-    `named` is the user's file or "". Development accounts are written to `folder`.
+    `named` is the file that the user gave, or "". `beside` is the file next to the
+    descriptor. Without either, the standard development accounts are written to
+    `folder`.
     """
     path = Path(named) if named else beside
     is_development = path is None or not (path.is_file() or named)
@@ -230,8 +238,9 @@ async def _have_money(nodes: Nodes, addresses: list[str]) -> bool:
 
 
 async def _ask_the_node(nodes: Nodes, addresses: list[str]) -> None:
-    """Transfer money from an account that the node manages, and wait for it. Errors are
-    ignored here: the balances are checked afterwards."""
+    """On a development chain, fund `addresses` from an account that the node manages. A
+    refusal is ignored, because the caller checks the balances afterwards.
+    """
     if int(await nodes.anywhere("eth_chainId"), 16) not in DEVELOPMENT_CHAINS:
         return
     with suppress(RpcRefusal):

@@ -58,14 +58,16 @@ VALIDATORS = re.compile(
 PROVEN = "proven"
 VALIDATORS_MAX = 64  # the same limit as in `chandlery init`
 DETECTION = re.compile(r"(.+)-detect-([1-9][0-9]{0,3})s")
-# The shortest failure detection time of each topology that has health checks.
+# The shortest failure detection timeout, in seconds, that each topology supports.
+# Topologies without health checks are not listed.
 SHORTEST_DETECTION_S = {
     "horizontal": 1,
     **dict.fromkeys(("replicated", "cached", "cdn", "redundant", "multi-region"), 20),
 }
 LONGEST_DETECTION_S = 600
 REMOTE = re.compile(r"(?:([a-zA-Z0-9][a-zA-Z0-9.-]{0,39}):)?(chain|central)=(.+)")
-ADDRESS = re.compile(r"[\w.-]+:[0-9]+(,.*)?")  # a URL without its http://
+# Matches HOST:PORT, which is a URL that lacks its http:// prefix.
+ADDRESS = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,12 +91,12 @@ class TargetSpec:
 
     @property
     def rung(self) -> str:
-        """The name of a local centralized topology, without its detection suffix."""
+        """The name of a local centralized topology, without any "-detect-Ns" suffix."""
         return self.text.partition("-detect-")[0]
 
     @property
     def shown(self) -> str:
-        """`text` for storage and output: URLs without their secrets."""
+        """The `--target` argument with URL secrets hidden, safe to store or print."""
         where = ",".join(map(shown_url, self.where.split(",")))
         if self.kind != "url" or where == self.where:
             return self.text
@@ -107,7 +109,9 @@ class TargetSpec:
 
 
 def parse_target(text: str) -> TargetSpec:
-    """Parse a target's text; BenchError lists the possible ones."""
+    """Parse a `--target` value. Raises BenchError, listing valid ones, if it is
+    unknown.
+    """
     if (match := DETECTION.fullmatch(text)) and not REMOTE.fullmatch(text):
         return _timed(text, parse_target(match[1]), int(match[2]))
     if text == "synthetic":
@@ -126,15 +130,15 @@ def parse_target(text: str) -> TargetSpec:
 
 
 def across_sites(texts: Iterable[str]) -> tuple[str, ...]:
-    """Adapt the default targets to `--sites` by replacing `redundant` with
-    `multi-region`, so that both backends span several sites.
+    """Replace `redundant` with `multi-region` in a list of target names. This is used
+    with `--sites`, so that the centralized shop spans several sites as the chain does.
     """
     spread = (re.sub(r"^redundant(?=$|-detect-)", "multi-region", t) for t in texts)
     return tuple(dict.fromkeys(spread))
 
 
 def is_started_here(text: str) -> bool:
-    """Return whether a text names a valid local target."""
+    """Return whether `text` names a valid target that the benchmark starts itself."""
     try:
         return not parse_target(text).is_remote
     except BenchError:
@@ -217,8 +221,8 @@ def parse_local_targets(texts: tuple[str, ...]) -> list[TargetSpec]:
 
 
 def components_of(spec: TargetSpec) -> ComponentRoles:
-    """Return a target's components and roles, or none for a target given by URL. Raises
-    BenchError if its descriptor cannot be read.
+    """Map a target's component names to their roles. The result is empty for a target
+    given by URL. Raises BenchError if the target's descriptor file cannot be read.
     """
     match spec.kind:
         case "central":
@@ -271,8 +275,11 @@ def roles_of(all_parts: Iterable[ComponentRoles]) -> list[str]:
 
 
 def with_detection(spec: TargetSpec, seconds: int) -> TargetSpec | None:
-    """Return the target with this failure detection timeout (0: its own); None if it
-    has no timeout that can be set. Raises BenchError if the value is out of range."""
+    """Return the target with its failure detection timeout set to `seconds`.
+
+    0 leaves the target unchanged. Returns None if the target has no adjustable timeout.
+    Raises BenchError if the value is out of range.
+    """
     if not seconds:
         return spec
     if spec.is_remote:

@@ -1,13 +1,14 @@
-"""A target with known latencies and errors, for testing the bench.
+"""A fake shop with known latencies and errors, for testing the benchmark itself.
 
 `python -m chandlery.bench.targets.synthetic_target DIR [TRUTH_JSON]` runs it in the
-foreground until SIGTERM, SIGINT or `shutdown`, and writes DIR/descriptor.json once the
-server answers. The server is a process of its own: this module again, with `--serve`.
+foreground until SIGTERM, SIGINT or a `shutdown` request. It writes DIR/descriptor.json
+once the server answers. The server is a child process, which runs this module with
+`--serve`.
 
-Orders are appended to a file before they are acknowledged, so that kill -9 loses
-nothing beyond the configured losses. Errors depend on the order in which new references
-arrive, so that every count is exact. Tests compare the bench's results with the
-target's log of what it really did; the bench itself never reads it.
+Orders are appended to a file before they are acknowledged, so kill -9 loses no orders
+beyond the deliberate losses. Errors are assigned by the arrival order of new orders, so
+that every count is exact. The shop logs what it really did. Tests compare the
+benchmark's results with that log; the benchmark itself never reads it.
 """
 
 import asyncio
@@ -35,20 +36,28 @@ SERVE = "--serve"
 PRICE = 100
 DESIGNS = 12
 
-# The n-th new order reference gets the error whose constant equals n modulo PERIOD.
+# Errors are injected in a cycle of this many orders. For example, the n-th new order is
+# lost if n % PERIOD equals LOST.
 PERIOD = 40
-LOST = 7  # acknowledged, never stored
-DUPLICATED = 17  # acknowledged, stored twice
-ORPHANED = 27  # stored, the connection drops before the answer, at every attempt
-VANISHED = 37  # the connection drops and nothing is stored, at every attempt
+# Position in the error cycle of an order that is acknowledged but never stored.
+LOST = 7
+# Position in the error cycle of an order that is acknowledged and stored twice.
+DUPLICATED = 17
+# Position in the error cycle of an order that is stored, but whose connection is
+# dropped before the response on every attempt.
+ORPHANED = 27
+# Position in the error cycle of an order that is not stored, and whose connection is
+# dropped on every attempt.
+VANISHED = 37
 
 
 @dataclass(frozen=True, slots=True)
 class Truth:
     """The synthetic target's configuration.
 
-    Latency is log-normal with `latency_median_ms` and `latency_sigma`. `plants` enables
-    the injected errors. Orders beyond `orders_per_s_max` queue; 0 means no limit.
+    Latency is log-normal with `latency_median_ms` and `latency_sigma`. `plants` turns
+    on deliberate errors, such as lost orders. `orders_per_s_max` limits the throughput
+    by queueing orders; 0 means no limit.
     """
 
     latency_median_ms: float = 0.0
@@ -58,7 +67,7 @@ class Truth:
     orders_per_s_max: float = 0.0
 
     def plant(self, arrival: int) -> str:
-        """Return the error to inject for the new order number `arrival`, or ""."""
+        """Return the error to inject into the n-th new order (n = `arrival`), or ""."""
         if not self.plants:
             return ""
         return {
@@ -85,7 +94,7 @@ class Delays:
 
 
 class Shop:
-    """Orders in memory and on disk, with the configured errors."""
+    """The fake shop's orders, kept in memory and on disk, with deliberate errors."""
 
     def __init__(self, folder: Path, truth: Truth) -> None:
         self._truth = truth
@@ -103,8 +112,8 @@ class Shop:
         self._log: IO[str] = (folder / "truth.jsonl").open("a")
 
     async def delay(self, kind: str, reference: str = "") -> None:
-        """Sleep for the next latency, and log it with the time actually slept.
-        `reference` is set only for orders.
+        """Sleep for the next random latency, and log both the intended and the actual
+        duration. `reference` is set only for orders.
         """
         began_ns, ms = time.monotonic_ns(), self._delays.next_ms()
         if reference and self._truth.orders_per_s_max:
@@ -130,7 +139,9 @@ class Shop:
         self._log.flush()
 
     def plant_for(self, reference: str) -> str:
-        """Return the error injected for this reference, the same on every attempt."""
+        """Return the error to inject into the order with this reference, or "". Every
+        retry of the order gets the same error.
+        """
         if reference not in self._plants:
             self._plants[reference] = self._truth.plant(self._arrivals)
             self._arrivals += 1
@@ -139,8 +150,9 @@ class Shop:
         return self._plants[reference]
 
     def place(self, body: dict[str, Any], plant: str) -> dict[str, Any]:
-        """Store the order, with the configured error if any, and return the answer to
-        the buyer."""
+        """Store an order and return the response body. `plant` names the error to
+        inject, if any.
+        """
         known = self._answers.get(body["reference"])
         if known is not None:
             return known
