@@ -3,12 +3,12 @@
     scenario = load_scenario(find_scenario("quick"))
     own = trial_scenario(scenario, "replicated", rate, with_fault=True)
 
-A scenario holds everything that could bias a comparison, and is published with the
-result: arrival rates, session types, timeouts, retries, faults, and the metrics that
-were declared primary before the measurement. Omitted settings have defaults (see
-`settings`), and unknown ones are errors. A trial is one target at one load, with or
-without a fault. The runner and the analysis both derive its scenario here, so results
-cover exactly the seconds that were run.
+A scenario holds every setting that could bias a comparison, and is published with the
+results. It defines arrival rates, session types, timeouts, retries, faults, and the
+primary metrics. Omitted settings have defaults (see `settings`), and unknown settings
+are errors. A trial is one target at one load, with or without a fault. The runner and
+the analysis both derive a trial's scenario with this module, so the results cover
+exactly the seconds that were run.
 
 The workload is partly open, as in real shops. Sessions arrive as a Poisson process
 whatever the target does, and each step starts a think time after the last response. The
@@ -51,7 +51,8 @@ FAULT_KINDS = (
 """The kinds of faults that a scenario may inject."""
 SITE_FAULTS = ("kill", "pause", *LINK_FAULTS)
 NON_OVERLAPPING_FAULTS = ("delay", "clock-offset")
-FAULTS_OF_VALIDATORS = ("delay", "disk-full")  # not supported for central components
+# Faults that can be injected into validators, but not into the centralized shop.
+FAULTS_OF_VALIDATORS = ("delay", "disk-full")
 
 LOAD_S_MAX = 24 * 3600.0
 RATE_MAX = 100_000.0
@@ -59,9 +60,13 @@ DEATHS_MAX = 100
 NS_PER_MS = 1_000_000
 LOAD_NAME_OF_KNEE = "knee"
 MAIN_ROLES = ("primary", "validator", "server", "database")
-"""The default roles of a fault: the component that matters most on each target."""
+"""The roles that a fault hits by default, in order of preference. They select the most
+important component of each kind of target.
+"""
 FAULT_BASELINE_S = 10.0
-"""Maximum baseline of a fault's separate trial, from which no latency is reported."""
+"""Maximum seconds of fault-free measurement in a trial that exists only to test a
+fault. It can be short, because no latency is reported from such a trial.
+"""
 
 Seconds = Annotated[float, Within(0, LOAD_S_MAX)]
 SomeSeconds = Annotated[float, Within(0.1, LOAD_S_MAX)]
@@ -86,16 +91,17 @@ NAME_MAX = 60
 SEED_MAX = 2**63
 PAST_ORDERS_MAX = 1_000_000
 
-# Daily curves: 24 hourly weights. A scenario gives the requests per day and the seconds
-# into which the day is compressed; rates are scaled so that the expected number of
-# requests is exact. Compression multiplies them by the same factor, which is printed.
+# A daily load curve consists of 24 hourly weights. A scenario sets the number of
+# requests per day, and the number of seconds into which that day is compressed. The
+# weights are scaled so that the compressed day has that expected number of requests.
 HOURS = 24
 # Relative requests per hour, from midnight on.
 _NIGHT = (3, 2, 1, 1, 1, 2)
 DAY = (*_NIGHT, 4, 8, 12, 14, 15, 15, 14, 13, 13, 14, 15, 17, 20, 24, 25, 20, 12, 6)
-# The last day for orders before a holiday: constantly high from the morning on.
+# Hourly load weights for the last day to order before a holiday: high from the morning
+# on.
 HOLIDAY = (*_NIGHT, 16, 40, 70, 90, *(100,) * 9, 90, 70, 40, 18, 8)
-# A usual day with a sudden burst at noon.
+# Hourly load weights for a normal day with a sudden burst at noon.
 BURST = (*DAY[:12], 150, 60, *DAY[14:])
 RAMP = tuple(range(1, HOURS + 1))
 CONSTANT = (1,) * HOURS
@@ -113,30 +119,31 @@ class Phases:
     """The durations of a trial's phases. The load continues through all of them."""
 
     warmup_s: Seconds
-    """The warm-up, which is excluded from all results. With a daily curve, the default
-    is 0.
+    """The duration of the warm-up, which is excluded from all results. The default is 0
+    if the arrival rate follows a daily curve.
     """
     baseline_s: SomeSeconds
-    """The steady-state measurement, without faults. With a daily curve, the default is
-    `day_s`.
+    """The duration of the baseline, which is the steady-state measurement without
+    faults. If the arrival rate follows a daily curve, the default is `day_s`.
     """
     guard_s: Seconds
-    """The gap between the baseline and the faults, which keeps operations that a fault
-    could affect out of the baseline. A trial without faults skips it.
+    """The gap between the fault-free measurement and the first fault. It lets the
+    measured operations finish before a fault can affect them. A trial without faults
+    skips this phase.
     """
     after_fault_s: Seconds
-    """The time for which the load continues after the guard. A trial without faults
-    skips it.
+    """The duration of the last phase, in which faults are injected while the load
+    continues. A trial without faults skips this phase.
     """
 
     @property
     def load_s(self) -> float:
-        """The total duration of the arrivals, in seconds."""
+        """The total seconds in which new sessions arrive, over all phases."""
         return self.fault_at_s + self.after_fault_s
 
     @property
     def fault_at_s(self) -> float:
-        """The end of the guard phase, from which fault times count, in seconds."""
+        """The start of the fault phase, in seconds since the start of the load."""
         return self.warmup_s + self.baseline_s + self.guard_s
 
     def holding(self, after_fault_s: float) -> "Phases":
@@ -187,8 +194,8 @@ class ThinkTime:
 
 @dataclass(frozen=True, slots=True)
 class RetryRule:
-    """How a client retries an operation, with the same idempotency key, until
-    `patience_ms` has passed.
+    """How a client retries a failed operation. Retries use the same idempotency key,
+    and stop when `patience_ms` has passed.
     """
 
     attempts_max: Annotated[int, Within(1, 1000)]
@@ -198,8 +205,9 @@ class RetryRule:
     backoff_ms: float
     """The delay before the next attempt."""
     jitter: Annotated[float, Within(0, 1)] = 0.0
-    """The fraction of the delay that is random, so that clients do not all retry at the
-    same time. A file that needs no other default gets 0.
+    """The fraction of the retry delay that is random, so that clients do not all retry
+    at the same time. If a scenario file sets every setting that is not optional, the
+    default is 0.
     """
 
 
@@ -210,9 +218,9 @@ class SessionKind:
     """
 
     name: str
-    """A unique name for the type. Required."""
+    """A unique name for this type of session. Required."""
     weight: Annotated[float, Within(1e-6)]
-    """The frequency of this type, relative to the others. Required."""
+    """How often this type of session occurs, relative to the other types. Required."""
     steps: tuple[str, ...]
     """The operations, in order: `browse`, `place_order`, `track`, `read_profile` or
     `change_address`. `track` needs an earlier `place_order`. Required.
@@ -228,45 +236,48 @@ class Fault:
     only its process, which the supervisor restarts. Required.
     """
     roles: tuple[str, ...]
-    """The roles that the fault may hit, in order of preference. It hits the target's
-    first component with the earliest of them. `primary` and `standby` select a database
-    by its current role. The default is `primary`, `validator`, `server`, `database`.
+    """The component roles that the fault may hit, in order of preference. The first
+    listed role that the target has is used, and the first component with that role is
+    hit. `primary` and `standby` select a database by its current role. The default is
+    `primary`, `validator`, `server`, `database`.
     """
     at_s: Seconds
-    """The start of the fault, counted from the end of the guard phase. The default is
-    0.
+    """The start of the fault, in seconds after the phase `phases.guard_s` has ended.
+    The default is 0.
     """
     duration_s: SomeSeconds | None = None
-    """The time until the fault is undone. By default, it lasts until the last client
-    has finished.
+    """The time until the fault is undone. By default, the fault lasts until the last
+    client has finished.
     """
     targets: tuple[str, ...] = ()
-    """The targets that get this fault. An empty list means every target that no other
-    fault names.
+    """The targets into which this fault is injected. An empty list means every target
+    that is not listed in another fault's `targets`.
     """
     hold_s: SomeSeconds | None = None
     """A replacement for `phases.after_fault_s` in trials with this fault."""
     times: Annotated[int, Within(1, DEATHS_MAX)] = 1
-    """Number of components to hit. More than one needs `within_s`."""
+    """Number of times that the fault is injected, each time into a random matching
+    component. A value above 1 needs `within_s`.
+    """
     within_s: Seconds = 0.0
-    """The length of the window, starting at `at_s`, from which the injection times are
-    drawn.
+    """If set, the fault is injected at a random time within this many seconds after
+    `at_s`.
     """
     site: str = ""
-    """A site whose components are all hit, whatever their roles. A network fault
-    affects the site's links to other sites.
+    """The name of a site. If set, the fault hits all components at that site, whatever
+    their roles. A network fault affects the site's links to other sites.
     """
     later_with_sites_s: Seconds = 0.0
-    """The time that is added to `at_s` and `hold_s` in a run with sites, where recovery
-    from an earlier fault is slower.
+    """Seconds added to `at_s` and `hold_s` if the run has geographic sites. Use it to
+    allow for the slower recovery from an earlier fault in such a run.
     """
     trial: str = ""
-    """The name of a separate trial for this fault. It runs at the rate of `[arrivals]`,
-    on each target that has one of the fault's roles.
+    """If set, the fault is injected in an extra trial with this name. That trial uses
+    the rate of `[arrivals]`, and runs on each target that has one of the fault's roles.
     """
     detection_s: Annotated[int, Within(0, 600)] = 0
-    """The target's failure detection timeout in the separate trial; 0 keeps the
-    target's own.
+    """The failure detection timeout to configure on the target for the extra trial that
+    `trial` names. 0 keeps the target's default.
     """
 
     @property
@@ -296,27 +307,29 @@ class Validity:
     """Limits on the load generator. A trial that exceeds any of them is invalid."""
 
     lag_p99_ms: Annotated[float, Within(0.1)]
-    """Maximum p99 of the delay with which the generator sends its requests."""
+    """Maximum p99 of the load generator's lag, which is how long after their scheduled
+    time it sends requests.
+    """
     lag_share_of_p99: Annotated[float, Within(0, 1)]
-    """The same limit as a fraction of the measured p99 latency. The larger of the two
-    limits applies.
+    """Maximum p99 of the load generator's sending delay, as a fraction of the measured
+    p99 latency. The larger of this limit and `lag_p99_ms` applies.
     """
     generator_cpu_share: Annotated[float, Within(0.01, 1)]
     """Maximum CPU use of a generator process, as a fraction of one core."""
     dropped_share: Annotated[float, Within(0, 1)]
-    """Maximum fraction of arrivals that the generator fails to send. More than 0.01 is
-    never allowed.
+    """Maximum fraction of scheduled sessions that the load generator may fail to send.
+    A value above 0.01 is treated as 0.01.
     """
     reruns_max: Annotated[int, Within(0, 2)]
-    """Maximum number of times that an invalid trial is repeated, within the time
-    budget.
+    """Maximum number of times that an invalid trial is repeated, if the time budget
+    allows.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """One load level at which every target is measured. It needs either
-    `sessions_per_s` or `of_knee`. A scenario without any uses `[arrivals]`.
+    """One load level at which every target is measured. Set either `sessions_per_s` or
+    `of_knee`. A scenario without load levels uses the rate in `[arrivals]`.
     """
 
     name: str
@@ -324,13 +337,15 @@ class Load:
     sessions_per_s: Rate | None
     """The arrival rate, which is the same for every target."""
     of_knee: Annotated[float, Within(0.01, 1)] | None
-    """The arrival rate as a fraction of the target's own maximum sustained rate, which
-    `[knee]` searches for.
+    """The arrival rate as a fraction of each target's maximum sustained rate. That
+    maximum is found by the load sweep, which the `[knee]` table configures.
     """
     with_fault: bool
     """Whether the scenario's faults are injected at this load. The default is false."""
     steps: tuple[str, ...] = ()
-    """The steps of a single session type that replaces `[[session]]` at this load."""
+    """If set, every session at this load performs these operations, and the
+    `[[session]]` tables are ignored.
+    """
     trials: Annotated[int, Within(1, 100)] | None = None
     """A replacement for `trials.count` at this load."""
 
@@ -342,59 +357,62 @@ class Trials:
     count: Annotated[int, Within(1, 100)] = 1
     """Number of trials per load and target. Each trial starts new processes."""
     with_fault: Annotated[int, Within(0, 100)] = 1
-    """Number of those trials that include the faults."""
+    """How many of the `count` trials include the scenario's faults."""
     equivalence_ratio: Annotated[float, Within(1, 2)] = 1.1
-    """The largest ratio, in either direction, at which two results count as equivalent.
+    """Two results count as equivalent if the larger is at most this many times the
+    smaller.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class KneeSearch:
     """The load sweep, which finds each target's maximum sustained throughput (the
-    knee). It raises the rate until the target misses the SLO, and then bisects. If the
-    first rate fails, the sweep halves it. A scenario without this table has no sweep.
+    knee). It makes short fixed-rate measurements, called probes. It raises the rate
+    until the target misses the SLO, and then bisects. If the first rate fails, the
+    sweep lowers it. A scenario without this table has no sweep.
     """
 
     start_sessions_per_s: Annotated[float, Within(0.1, RATE_MAX)] = 100.0
-    """The first rate."""
+    """The first arrival rate to try."""
     sessions_per_s_max: Annotated[float, Within(0.1, RATE_MAX)] = 3200.0
     """The highest rate to try."""
     resolution: Annotated[float, Within(1.01, 2)] = 1.25
-    """The ratio between the lowest failed rate and the highest sustained rate at which
-    the search ends.
+    """The search ends when the lowest failed rate is at most this many times the
+    highest sustained rate.
     """
     warmup_s: Seconds = 3.0
-    """The warm-up of each probe."""
+    """The warm-up before each measurement of the sweep."""
     measured_s: SomeSeconds = 30.0
-    """Minimum measurement time of a probe. A probe runs longer if the SLO's quantile
-    needs more orders.
+    """Minimum duration of each measurement of the sweep. A measurement runs longer if
+    it needs more orders to estimate the SLO's latency quantile.
     """
     probes_max: Annotated[int, Within(1, 40)] = 12
     """Maximum number of rates to try."""
     factor: Annotated[float, Within(1.01, 10)] = 2.0
-    """The factor by which the rate rises."""
+    """The factor by which the rate is raised from step to step, until a rate fails."""
     repeats: Annotated[int, Within(1, 9)] = 1
-    """The odd number of probes whose majority decides whether a rate is sustained. The
-    default is 3 unless `size` is `quick`.
+    """Maximum number of measurements per rate, which must be odd. Their majority
+    decides whether the rate is sustained. The default is 3 unless `size` is `quick`.
     """
     sessions_per_s_min: Rate | None = None
     """The lowest rate to try. The default is a sixteenth of the first rate."""
     order_quantile: Annotated[float, Within(0.5, 0.99999)] | None = None
     """A replacement for `objective.order_quantile` during the sweep."""
     orders: Annotated[int, Within(20, 1_000_000)] | None = None
-    """Number of orders that a probe needs. Set it below what the quantile needs only
-    for a smoke run.
+    """Number of orders that each measurement of the sweep needs. By default, it is
+    enough to estimate the SLO's latency quantile. Set a lower number only for a smoke
+    test.
     """
     after_trial: bool = False
-    """Whether to run the sweep on the first valid trial's processes, once they have
-    recovered, instead of starting new ones.
+    """Whether to run the sweep right after the target's first valid trial, reusing its
+    processes once they have recovered. Otherwise the sweep starts new processes.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A complete scenario. `source` is its text, `client` is the customers' HTTP
-    client, and `past_orders` is the number of orders placed before the load.
+    """A complete scenario. `source` is its TOML text, `client` names the HTTP library
+    to use, and `past_orders` is the number of orders placed before the load.
     """
 
     name: str
@@ -424,9 +442,13 @@ class Scenario:
     past_orders: int = 0
     sites: "tuple[Site, ...]" = ()
     site_arrivals: tuple[tuple[RatePoint, ...], ...] = ()
-    """Each site's arrival rates in its time zone; empty without a daily curve."""
+    """Each site's arrival rate curve, shifted to the site's time zone. Empty unless the
+    scenario uses a daily curve.
+    """
     ends_with_load: bool = False
-    """True if sessions take no further step after the load, as in a probe."""
+    """Whether client sessions stop when the load ends, instead of finishing their
+    remaining steps. The load sweep sets this.
+    """
 
     @property
     def sweep_objective(self) -> Objective:
@@ -437,7 +459,9 @@ class Scenario:
 
     @property
     def fault_trials(self) -> list[str]:
-        """The names of the faults' separate trials."""
+        """The distinct values of the faults' `trial` field, each of which names an
+        extra trial.
+        """
         return list(dict.fromkeys(f.trial for f in self.faults if f.trial))
 
     @property
@@ -464,13 +488,18 @@ DECLARED = Load("declared", None, None, with_fault=True)
 
 
 def loads_of(scenario: Scenario) -> tuple[Load, ...]:
-    """Return the scenario's loads, or a single load with its declared arrivals."""
+    """Return the scenario's load levels. If it has none, return a single load that uses
+    the rate in `[arrivals]`.
+    """
     return scenario.loads or (DECLARED,)
 
 
 def faults_for(scenario: Scenario, target: str, trial: str = "") -> tuple[Fault, ...]:
-    """Return the faults that name the target, or else those that name none. `trial`
-    selects the faults of a separate trial."""
+    """Return the faults to inject into a target.
+
+    These are the faults that list the target or, if there are none, the faults that
+    list no targets. Only faults whose `trial` field equals `trial` are considered.
+    """
     faults = [fault for fault in scenario.faults if fault.trial == trial]
     named = tuple(fault for fault in faults if target in fault.targets)
     return named or tuple(fault for fault in faults if not fault.targets)
@@ -483,8 +512,11 @@ def trial_scenario(
     with_fault: bool,
     load_name: str = "",
 ) -> Scenario:
-    """Return the scenario of one trial. `sessions_per_s` None keeps the declared
-    arrivals. `load_name` is the name of a load or of a fault's separate trial."""
+    """Derive the scenario of one trial from the scenario of the run.
+
+    If `sessions_per_s` is None, the rate in `[arrivals]` is kept. `load_name` is the
+    name of a load level, or the `trial` name of a fault.
+    """
     separate = load_name if load_name in scenario.fault_trials else ""
     faults = faults_for(scenario, target, separate) if with_fault else ()
     phases = scenario.phases
@@ -504,9 +536,12 @@ def trial_scenario(
 
 
 def probe_scenario(scenario: Scenario, sessions_per_s: float) -> Scenario:
-    """Return the scenario of one probe of the sweep, long enough for its percentile."""
+    """Return the scenario for one fixed-rate measurement of the load sweep. The
+    measurement lasts long enough to estimate the SLO's latency quantile.
+    """
     assert scenario.knee is not None, "a scenario without a sweep has no probes"
-    # A tenth more than the percentile needs, because the number of orders is random.
+    # The quantile needs ten orders above it. Plan for 10 % more orders than that
+    # requires, because arrivals are random.
     needed = 1.1 * (10 / (1 - scenario.sweep_objective.order_quantile))
     orders_per_s = sessions_per_s * scenario.orders_per_session
     needed = scenario.knee.orders or needed
@@ -520,7 +555,7 @@ def probe_scenario(scenario: Scenario, sessions_per_s: float) -> Scenario:
 
 
 def own_scenario(scenario: Scenario, target: str, facts: Mapping[str, Any]) -> Scenario:
-    """Return the scenario of a stored trial, from the facts saved with it."""
+    """Return the scenario of a stored trial, from the trial's saved metadata."""
     if "load_name" not in facts:
         return scenario
     rate, with_fault = facts["sessions_per_s"], bool(facts["with_fault"])
@@ -528,7 +563,9 @@ def own_scenario(scenario: Scenario, target: str, facts: Mapping[str, Any]) -> S
 
 
 def rate_of(load: Load, knee_sessions_per_s: float | None) -> float | None:
-    """Return a load's rate on a target, or None for the declared arrivals."""
+    """Return a load's sessions per second, given the target's maximum sustained rate.
+    None means that the rate in `[arrivals]` applies.
+    """
     if load.of_knee is None:
         return load.sessions_per_s
     assert knee_sessions_per_s is not None, "the knee is searched first"
@@ -554,10 +591,11 @@ Check: TypeAlias = Callable[[Scenario], Iterable[str]]
 
 
 def load_scenario(path: Path, cities: str = "", check: Check | None = None) -> Scenario:
-    """Read the scenario file of a new run, in which every setting must have an effect.
+    """Read and validate the scenario file of a new run.
 
-    `cities`, separated by commas, become its sites. `check` returns further errors in
-    its targets and faults. Raises one BenchError that lists all errors.
+    A setting that has no effect is an error. `cities` is a comma-separated list of
+    sites to add. The callback `check` returns further errors in the scenario's targets
+    and faults. Raises one BenchError that lists all errors.
     """
     with reading():
         text = read_text(path, TEXT_BYTES_MAX)
@@ -578,8 +616,10 @@ def load_scenario(path: Path, cities: str = "", check: Check | None = None) -> S
 
 
 def parse_scenario(text: str, where: str) -> Scenario:
-    """Read a scenario's text, such as that of a stored run, in which settings without
-    effect are allowed. Raises one BenchError that lists all errors."""
+    """Parse a scenario's text, such as that of a stored run. Unlike `load_scenario`,
+    this allows settings that have no effect. Raises one BenchError that lists all
+    errors.
+    """
     scenario, problems = _read(text, where)
     problems.raise_all()
     return scenario
@@ -587,19 +627,21 @@ def parse_scenario(text: str, where: str) -> Scenario:
 
 @dataclass(frozen=True, slots=True)
 class GeneralSettings:
-    """The settings outside any table."""
+    """The top-level settings of a scenario file, outside any TOML table."""
 
     name: str
     """The name of the scenario and of its runs' directories. It defaults to the file's
     name.
     """
     size: Annotated[str, OneOf(*SIZES)]
-    """The size class that reports show. It also sets the default of `knee.repeats`."""
+    """A label for the scenario's length, which reports show. It also determines the
+    default of `knee.repeats`.
+    """
     summary: str
     """A one-sentence description for reports."""
     seed: Annotated[int, Within(0, SEED_MAX)]
-    """The seed of the arrival times and of the clients' choices, which are the same for
-    every target.
+    """The random seed for the arrival times and the clients' choices. Every target gets
+    the same arrivals and choices.
     """
     time_budget_s: Annotated[float, Within(1)]
     """The time budget of the whole run. The first trial of each load and target always
@@ -610,16 +652,16 @@ class GeneralSettings:
     patience_ms: Annotated[float, Within(1, 600_000)]
     """The time after which a client gives up on an operation, including its retries."""
     primary: tuple[str, ...]
-    """The metrics that are declared primary before the measurement. `bench gate
-    --against` requires evidence that they are no worse. Choose from
-    `place_order_latency_ms`, `browse_latency_ms`, `goodput_orders_per_s`,
-    `cpu_ms_per_order`, `availability_rto_s` or `orders_lost`.
+    """The metrics that matter most, declared before the measurement. `bench gate
+    --against` passes only if the data shows that they are no worse than in the earlier
+    run. Choose from `place_order_latency_ms`, `browse_latency_ms`,
+    `goodput_orders_per_s`, `cpu_ms_per_order`, `availability_rto_s` or `orders_lost`.
     """
     targets: tuple[str, ...]
     """The targets to measure, unless `--target` is given."""
     client: Annotated[str, OneOf(*CLIENTS)] = CLIENTS[0]
-    """The load generator's HTTP client. A file that needs no other default gets
-    `aiohttp`.
+    """The HTTP library that the load generator uses. If a scenario file sets every
+    setting that is not optional, the default is `aiohttp`.
     """
     past_orders: Annotated[int, Within(0, PAST_ORDERS_MAX)] = 0
     """Number of orders that are placed before the load starts, to give the shop a
@@ -636,12 +678,13 @@ class Designs:
     equally popular.
     """
     quantity_max: Annotated[int, Within(1, 1000)]
-    """Maximum number of candles in an order. The quantity is drawn uniformly from 1 up.
+    """Maximum number of candles in an order. The quantity is drawn uniformly between 1
+    and this number.
     """
 
 
 def _read(text: str, where: str) -> tuple[Scenario, Problems]:
-    """Return a scenario and its errors. Settings with errors are None in it."""
+    """Parse a scenario, and return it with its errors. Invalid settings become None."""
     with reading():
         own = parse_toml(text, where)
     tables, problems = completed(own, where), Problems()
@@ -776,7 +819,9 @@ def _read_fault(fields: LenientFields, has_sites: bool) -> Fault:
 
 
 def _read_load(fields: Fields) -> Load:
-    """Read a load. If a stored run sets both, `of_knee` overrides the rate."""
+    """Read a `[[load]]` table. If it sets both `of_knee` and `sessions_per_s`, as an
+    old stored run may, `of_knee` wins.
+    """
     if fields.has("of_knee"):
         load = fields.record(Load, sessions_per_s=None, with_fault=False)
         return replace(load, sessions_per_s=None)
@@ -825,8 +870,8 @@ def area(points: list[tuple[float, float]]) -> float:
     )
 
 
-# Cross-checks between settings. Each yields messages to which the file's name is
-# prepended, and runs only if the settings that it needs were read without errors.
+# Checks that involve several settings. Each check yields error messages, to which the
+# file name is prepended. A check runs only if the settings that it needs are valid.
 
 
 def _check(
@@ -919,8 +964,9 @@ def _check_faults(scenario: Scenario) -> Iterator[str]:
 
 
 def _check_overlaps(scenario: Scenario) -> Iterator[str]:
-    """Relay and clock faults of a target are all undone together, so they must not
-    overlap."""
+    """Yield an error if two delay faults, or two clock faults, overlap on one target.
+    They must not overlap, because undoing one of them would undo both.
+    """
     by_time = sorted(scenario.faults, key=lambda fault: fault.at_s)
     for fault, later in combinations(by_time, 2):
         is_alike = (fault.kind, fault.trial) == (later.kind, later.trial)
@@ -994,13 +1040,13 @@ EFFECTS: dict[Check, str] = {
     _check_faults_run: "fault load trials",
     _check_arrivals: "arrivals load phases fault",
 }
-"""Checks for new runs only: stored runs that fail them stay readable."""
+"""Checks that apply only to new runs, so that older stored runs stay readable."""
 
 
 def _overridden(
     own: Tables, scenario: Scenario, broken: set[str], where: str
 ) -> Iterator[str]:
-    """Yield the settings in the file itself that another setting overrides."""
+    """Yield an error for each setting in the file that conflicts with another one."""
 
     def written(name: str, empty: Any) -> Any:
         return empty if name in broken else own.get(name) or empty
@@ -1024,7 +1070,8 @@ def _overridden(
                 )
 
 
-# Sessions take 800 bytes each, so longer schedules are generated on demand.
+# Maximum number of sessions to keep in memory, at 800 bytes each. Longer schedules are
+# generated on demand.
 KEPT_SESSIONS_MAX = 100_000
 
 
@@ -1075,7 +1122,9 @@ class Schedule(Sequence[Session]):
     def __getitem__(self, at: slice) -> Sequence[Session]: ...
 
     def __getitem__(self, at: int | slice) -> Session | Sequence[Session]:
-        """Generate sessions up to the index, which must not be negative."""
+        """Return the session or slice at `at`, by generating all sessions up to it.
+        Negative indices are not supported.
+        """
         if isinstance(at, slice):
             return tuple(islice(self._make(), at.start, at.stop, at.step))
         for session in islice(self._make(), at, None):
@@ -1086,8 +1135,10 @@ class Schedule(Sequence[Session]):
 def schedule(
     scenario: Scenario, seed: int, designs: int, kept_max: int | None = None
 ) -> Sequence[Session]:
-    """Return the sessions of `make_plan`, lazily if more than `kept_max` are expected.
-    With `kept_max` 0, the first session is available immediately.
+    """Return all client sessions of a trial, in order of arrival.
+
+    If more than `kept_max` sessions are expected, they are generated on demand instead
+    of being kept in memory. Pass 0 to get the first session without any delay.
     """
     most = KEPT_SESSIONS_MAX if kept_max is None else kept_max
     if expected_sessions(scenario) <= most:
@@ -1129,8 +1180,10 @@ def _sessions(scenario: Scenario, seed: int, designs: int) -> Iterator[Session]:
 
 
 class Visitors:
-    """A round-robin picker of each session's customer. With several sites, it first
-    draws a site, weighted by its share or its time of day.
+    """Picks the customer for each session, round-robin.
+
+    With several sites, a site is first drawn at random. Sites are weighted by their
+    share of the customers or, with a daily curve, by their current arrival rate.
     """
 
     def __init__(self, scenario: Scenario, seed: int) -> None:
@@ -1153,8 +1206,8 @@ class Visitors:
 
 
 def fault_moments(fault: Fault, seed: str) -> list[float]:
-    """Return a fault's injection times, which are the same for every target, in seconds
-    after the guard phase.
+    """Return the times at which to inject a fault, in seconds since the start of the
+    fault phase. The times are the same for every target.
     """
     if not fault.within_s:
         return [fault.at_s]
@@ -1226,19 +1279,22 @@ def _pick(random: Random, cumulative: Sequence[float]) -> int:
     )
 
 
-# Shards. All sessions of a customer belong to one load generator, because one client
-# must assign the customer's nonces and see address changes in order. Each session keeps
-# its time and number. Within a shard, customers are renumbered from 0, so that its
-# client provisions only those.
+# Dividing the customers into shards, one per load generator. All sessions of a customer
+# belong to the same shard, because one client must assign that customer's nonces and
+# see the address changes in order. Each session keeps its time and number. Within a
+# shard, customers are renumbered from 0, so that each generator creates only its own
+# customers.
 
 
 def shard_of(customer: int, shards: int) -> int:
-    """Return the shard to which a customer belongs."""
+    """Return the index of the load generator or site that a customer belongs to."""
     return customer % shards
 
 
 def shard_plan(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Session]:
-    """Return one shard's sessions in order of arrival, with global customer numbers."""
+    """Return the sessions of one shard (a subset of the customers) in order of arrival.
+    Customer numbers are unchanged.
+    """
 
     def mine() -> Iterator[Session]:
         return (s for s in plan if shard_of(s.customer, shards) == shard)
@@ -1247,7 +1303,9 @@ def shard_plan(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Ses
 
 
 def plan_inside(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Session]:
-    """Return one shard's sessions with shard-local customer numbers."""
+    """Return the sessions of one shard (a subset of the customers), with those
+    customers renumbered from 0.
+    """
     mine = shard_plan(plan, shard, shards)
 
     def inside() -> Iterator[Session]:
@@ -1257,25 +1315,29 @@ def plan_inside(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Se
 
 
 def customers_in(customers: int, shard: int, shards: int) -> int:
-    """Return the number of customers in one shard."""
+    """Return how many of the customers are assigned to the shard `shard`."""
     return len(range(shard, customers, shards))
 
 
 def counted_inside(session: Session, shards: int) -> Session:
-    """Return the session with its customer's shard-local number."""
+    """Return the session with its customer renumbered from 0 within the customer's
+    shard.
+    """
     return replace(session, customer=session.customer // shards)
 
 
 def customer_of(inside: int, shard: int, shards: int) -> int:
-    """Convert the shard-local customer number `inside` to the global one."""
+    """Convert a customer's number within its shard (`inside`) to its global number."""
     return inside * shards + shard
 
 
-ENVELOPE_BYTES = 125  # an ephemeral P-256 point, a nonce, a tag, and a short address
+# Size of an encrypted delivery address: an ephemeral P-256 point, a nonce, an
+# authentication tag and a short address.
+ENVELOPE_BYTES = 125
 
 
 def sealed_address(session: int, version: int) -> bytes:
-    """Return a pseudorandom delivery address with the length of an encrypted one. It is
-    the same for every target, and `version` distinguishes address changes.
+    """Return pseudorandom bytes that stand in for an encrypted delivery address. Every
+    target gets the same bytes. A different `version` gives a different address.
     """
     return shake_128(f"address/{session}/{version}".encode()).digest(ENVELOPE_BYTES)

@@ -1,8 +1,8 @@
-"""Completes the tables of a scenario file, and collects every error in them.
+"""Fills in the omitted settings of a scenario file, and collects every error in it.
 
-A scenario is a TOML file. With `extends = "NAME"`, it inherits the keys that it leaves
-out from that shipped scenario; any others get their defaults. Tables are merged key by
-key, lists are replaced, and `false` removes an inherited table. Unknown keys are
+A scenario is a TOML file. With `extends = "NAME"`, it inherits omitted keys from that
+shipped scenario. Keys that are still missing get their defaults. Tables are merged key
+by key, lists are replaced, and `false` removes an inherited table. Unknown keys are
 errors. A run stores the completed scenario, so changing a default never changes what a
 stored run means.
 """
@@ -20,7 +20,10 @@ Tables: TypeAlias = dict[str, Any]
 SHIPPED = Path(__file__).parent / "scenarios"
 DEFAULTS = Path(__file__).with_name("defaults.toml")
 PREFERRED: Tables = {"client": "httptools", "retry": {"jitter": 0.5}}
-"""Defaults of optional settings. A complete file keeps aiohttp and no jitter."""
+"""Defaults for optional settings, applied only if a scenario file also relies on
+another default or on `extends`. A fully specified file gets aiohttp and no retry
+jitter.
+"""
 
 
 def completed(own: Tables, where: str) -> Tables:
@@ -64,14 +67,18 @@ def _merged(base: Tables, own: Tables) -> Tables:
         if isinstance(below, dict) and value is False:
             del merged[key]
         elif isinstance(below, dict) and isinstance(value, dict):
-            # The forms of [arrivals] exclude each other.
+            # [arrivals] can be a constant rate, a daily curve or a list of points. If
+            # the file uses a different form than the base, replace the table instead of
+            # merging it.
             is_other_form = key == "arrivals" and below.keys().isdisjoint(value)
             merged[key] = value if is_other_form else below | value
     return merged
 
 
 class Problems:
-    """The errors of one file, and the top-level settings that they are in."""
+    """The error messages for one scenario file (`lines`), and the names of the
+    top-level settings that have errors (`broken`).
+    """
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -79,7 +86,9 @@ class Problems:
 
     @contextmanager
     def collected(self, setting: str) -> Iterator[None]:
-        """Record a BenchError raised in the block instead of passing it on."""
+        """Catch a BenchError in the `with` block, and record it as an error in
+        `setting`.
+        """
         try:
             yield
         except BenchError as error:
@@ -100,32 +109,37 @@ class Problems:
 
 
 class LenientFields(Fields):
-    """A table whose `record` and `finish` record errors and continue. A wrong field
-    reads as None, so check `problems.broken` before using the values."""
+    """A reader for a TOML table that collects errors instead of raising them.
+
+    An invalid field is read as None, so check `problems.broken` before using the
+    values.
+    """
 
     problems: Problems
     setting = ""
 
     @classmethod
     def of(cls, table: object, where: str, problems: Problems, setting: str) -> Self:
-        """Return a table that belongs to the top-level `setting`."""
+        """Return a reader for `table` that records its errors under `setting`."""
         fields = cls(table, where)
         fields.problems, fields.setting = problems, setting
         return fields
 
     def inner(self, name: str) -> Self:
-        """Return a table below this one."""
+        """Return a reader for the nested table `name`."""
         where = f"{self.where}.{name}"
         return self.of(self.take(name), where, self.problems, self.setting or name)
 
     def list_of(self, name: str, default: object = ...) -> Iterator[Self]:
-        """Return the tables of a list."""
+        """Yield a reader for each table in the list `name`."""
         for item in super().list_of(name, default):
             item.problems, item.setting = self.problems, self.setting or name
             yield item
 
     def read(self, setting: str, reader: Callable[[], Any]) -> Any:
-        """Return what `reader` returns, or None after recording its error."""
+        """Call `reader` and return its result. If it raises BenchError, record the
+        error and return None.
+        """
         try:
             return reader()
         except BenchError as error:
@@ -133,7 +147,7 @@ class LenientFields(Fields):
             return None
 
     def finish(self) -> None:
-        """Record every field that was never read."""
+        """Record an "unknown field" error for every field that was never read."""
         known = self._asked | self._expected
         for name in sorted(self._table.keys() - known):
             line = f"unknown field {shown(name)}; {did_you_mean(name, known)}"
