@@ -51,8 +51,8 @@ from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, Hash32, Signature
 
 WIRE_VERSION = 2
-"""Version of these encodings. Increase it whenever one changes; peers with a different
-version are rejected.
+"""Version of the consensus message encodings. Increase it whenever an encoding changes.
+Peers with a different version are rejected.
 """
 MAX_NUMBER_BYTES = 8
 """Maximum size of an encoded height or round number."""

@@ -1,6 +1,7 @@
-"""The effects that the consensus engine returns and the driver performs.
+"""Effects: the actions that the consensus engine asks the node's main loop (the driver)
+to perform.
 
-The order of effects matters: all writes from one batch of events share one fsync, and
+The order of effects matters. All writes from one batch of events share one fsync, and
 nothing is signed or sent before that fsync. The driver delivers the node's own signed
 message back to the engine as MessageReceived(peer=None), before any other event.
 """
@@ -17,7 +18,9 @@ from chandlery.node.primitives.types import Address, Hash32
 
 @dataclass(frozen=True, slots=True)
 class PersistSafetyRecord:
-    """Durably append a record to the safety log."""
+    """Durably append a record to the safety log, the file that lists what this
+    validator has signed.
+    """
 
     record: SafetyRecord
 
@@ -32,7 +35,9 @@ class PersistBody:
 
 @dataclass(frozen=True, slots=True)
 class SignAndBroadcast:
-    """Sign a draft, deliver the message to this node and send it to all validators."""
+    """Sign an unsigned consensus message (`draft`), deliver it to this node's own
+    engine, and send it to all validators.
+    """
 
     draft: Draft
 
@@ -71,7 +76,9 @@ class CancelTimer:
 
 @dataclass(frozen=True, slots=True)
 class BuildBlock:
-    """Build a new block on the chain head. The driver replies with BlockBuilt."""
+    """Build a new block on the chain head. The engine receives the result as a
+    BlockBuilt event.
+    """
 
     height: int
     round: int
@@ -81,9 +88,10 @@ class BuildBlock:
     to be short.
     """
     patience: int = 0
-    """Number of times to double the build time limit, matching the round timeout's
-    backoff. An overloaded machine needs more time per block, and many small blocks
-    would add to its load.
+    """Number of times to double the time limit for building the block. The round
+    timeout has been doubled the same number of times, because the machine is
+    overloaded. Without the extra time, blocks would be smaller and more numerous, which
+    would add to the load.
     """
 
 
@@ -91,34 +99,34 @@ class BuildBlock:
 class ValidateBlock:
     """Fetch a block's body, check its header and execute it.
 
-    The driver replies with BlockValidated. If no peer has the body, there is no reply
-    and the round times out.
+    The engine receives the result as a BlockValidated event. If no peer has the body,
+    no event follows and the round times out.
     """
 
     height: int
     round: int
     block: BlockReference
     proposer: Address
-    """The peer to ask for the body first. The peer that delivered the PROPOSAL is
-    likely to have the body soonest.
+    """The peer to ask first for the block's body. This is usually the peer that
+    delivered the PROPOSAL, because that peer is likely to have the body soonest.
     """
     certified: bool = False
-    """Whether a quorum committed the block. If so, the clock drift check is skipped.
-    The reply repeats this flag.
+    """Whether a quorum of validators has already committed the block. If so, the
+    block's timestamp is not checked against the local clock.
     """
     prepared: bool = False
-    """Whether a quorum prepared the block in an earlier round, and so accepted its
-    timestamp. If so, the clock drift check is skipped: no other block may be proposed,
-    so rejecting this one would stall the height.
+    """Whether a quorum of validators sent PREPAREs for the block in an earlier round.
+    If so, the block's timestamp is not checked against the local clock. QBFT allows no
+    other block to be proposed then, so rejecting this one would stall the chain.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class ObtainBlock:
-    """Fetch by its digest a block that other validators prepared or committed.
+    """Fetch a block that other validators prepared or committed, given its hash.
 
-    The driver looks among the stored prepared bodies or asks peers, and replies with
-    BlockObtained.
+    The node looks in its block store first, and then asks peers. The engine receives
+    the block as a BlockObtained event.
     """
 
     height: int
@@ -129,7 +137,7 @@ class ObtainBlock:
 class CommitBlock:
     """Store a validated, final block with its commit certificate.
 
-    The driver replies with NewHeight.
+    Afterwards, the engine receives a NewHeight event.
     """
 
     certificate: CommitCertificate
@@ -146,9 +154,9 @@ class RecordEvidence:
 class ForbidSigning:
     """Durably forbid signing up to and including `height` (`SafetyLog.forbid`).
 
-    A peer delivered a signature by this validator that is missing from the safety log,
-    so either the key is in use elsewhere or the log is an old copy. The engine has
-    already stopped signing.
+    A peer delivered a message signed with this validator's key, but the local log of
+    signed messages does not contain it. So either the key is also in use on another
+    host, or the log is an old copy. The engine has already stopped signing.
     """
 
     height: int
@@ -159,7 +167,7 @@ class ForbidSigning:
 class Halt:
     """Stop the node with exit code 3.
 
-    Either more than f validators are Byzantine, or this node is faulty.
+    Either more validators are Byzantine than QBFT tolerates, or this node is faulty.
     """
 
     reason: str
@@ -167,7 +175,9 @@ class Halt:
 
 @dataclass(frozen=True, slots=True)
 class ReportPeer:
-    """Report a protocol violation by a peer, to be logged and scored against it."""
+    """Report that a peer violated the protocol. The violation is logged and adds to the
+    peer's penalty score.
+    """
 
     peer: Address
     reason: str

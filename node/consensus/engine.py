@@ -44,11 +44,12 @@ from chandlery.node.primitives.types import Address, Hash32
 
 @dataclass(frozen=True, slots=True)
 class EngineStatus:
-    """A snapshot of the engine for `chandlery status` and `chandlery doctor`.
+    """A snapshot of the consensus engine for `chandlery status` and `chandlery doctor`.
 
-    Times use the events' monotonic clock. Validators are listed in ascending order of
-    address. A validator is `present` if it sent a message at this height within the
-    last two round timeouts. No messages are sent in the waiting phase.
+    Times are on the monotonic clock. Validators are listed in ascending order of
+    address. A validator is listed in `present` if it sent a message at this height
+    within the last two round timeouts. Validators send no messages before round 0
+    begins.
     """
 
     height: int
@@ -64,11 +65,15 @@ class EngineStatus:
     round_changes_by: tuple[Address, ...]
     """The validators whose latest ROUND_CHANGE is for exactly this round."""
     reached: tuple[tuple[Address, int], ...]
-    """The highest round of each validator that sent a message at this height."""
+    """For each validator that sent a message at this height, the highest round in which
+    it sent one.
+    """
     present: tuple[Address, ...]
     prepared_round: int | None
     next_timer_ms: int | None
-    """When the round times out or is due to start; None if neither timer is set."""
+    """The time at which the current round times out, or at which round 0 is due to
+    start. None if neither timer is set.
+    """
     may_sign: bool
     refusal: str
     """The reason why this node may not sign at this height; empty if it may."""
@@ -81,15 +86,17 @@ class Engine:
     """
 
     def __init__(self, config: EngineConfig, safety: SafetyState) -> None:
-        """Resume from the state recorded in the safety log."""
+        """Create the engine. `safety` is the durable record of what this validator
+        signed before the restart.
+        """
         self._config = config
         self._guard = SigningGuard(safety)
         self._out = Outbox(self._guard)
         self._future = FutureWindow()
         self._turns = ProposerTimeouts()
         self._finals: deque[Hash32] = deque(maxlen=MAX_VALIDATORS)
-        """Hashes of the latest final blocks, newest first, covering a full proposer
-        rotation.
+        """Hashes of the latest final blocks, newest first. Enough are kept to cover one
+        block from every validator.
         """
         self._height: Height | None = None
 
@@ -165,11 +172,12 @@ class Engine:
             self._height.on_message(peer, message)
 
     def _patience(self, event: NewHeight) -> int:
-        """Return how many times to double the timeouts at the new height.
+        """Return how many times to double the round timeouts at the new height.
 
-        Without this backoff, every round would fail on an overloaded machine. It grows
-        by at most one per block: a single slow block may only have waited for absent
-        validators, and the next crashed proposer should not cost the maximum timeout.
+        Timeouts grow after a slow block, because otherwise every round would time out
+        on an overloaded machine. The result grows by at most one per block. A single
+        block may be slow only because validators were offline, and that should not
+        raise the timeouts to their maximum.
         """
         last = self._height.state if self._height is not None else None
         if last is None or last.accepted is None:
@@ -180,7 +188,9 @@ class Engine:
         return min(needed, last.patience + 1)
 
     def _note_turn(self, parent: Header) -> None:
-        """Record whether the round 0 proposer took its turn at the finished height."""
+        """Record whether the round 0 proposer of the height that just finished got its
+        block finalized or missed its turn.
+        """
         last = self._height.state if self._height is not None else None
         if last is None or last.height != parent.number:
             return
@@ -193,8 +203,10 @@ class Engine:
             self._turns.on_taken(proposer, took_ms)
 
     def _on_routes(self, routes: dict[Address, tuple[Address, ...]]) -> None:
-        """Update the relay routes, and resend an author's latest messages to each peer
-        that just lost its link to that author.
+        """Update the table of which validator's messages are relayed to which peers.
+
+        If a peer has just lost its connection to a validator, send the peer that
+        validator's latest messages.
         """
         known, self._out.relay.routes = self._out.relay.routes, routes
         news = {
@@ -225,9 +237,10 @@ class Engine:
             self._future.add(peer, message)
 
     def _takes_part(self, signed: AnySigned, state: HeightState) -> bool:
-        """Return whether `signed` shows that a validator is participating.
+        """Return whether the message `signed` shows that its author is a validator that
+        takes part in consensus.
 
-        Votes for unknown blocks do not count.
+        A vote for a block that this node does not know is not counted as taking part.
         """
         payload = signed.payload
         return signed.author in state.validators.members and (
@@ -237,8 +250,8 @@ class Engine:
         )
 
     def _on_own_from_peer(self, signed: AnySigned) -> None:
-        """Stop signing if a peer delivers a signature of ours that the safety log
-        lacks.
+        """Stop signing if a peer delivers a message that was signed with this node's
+        key but is missing from the local log of signed messages.
 
         In that case another node uses the same key, or the log is outdated.
         """
@@ -249,7 +262,9 @@ class Engine:
             self._stop_signing()
 
     def _stop_signing(self) -> None:
-        """Become a follower if signing is now forbidden at the current height."""
+        """Stop voting and cancel all timers if this node may no longer sign at the
+        current height.
+        """
         if self._height is None or not self._height.state.active:
             return
         state = self._height.state

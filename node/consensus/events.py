@@ -14,7 +14,9 @@ from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.primitives.types import Address, Hash32
 
 RECENT_COINBASES = 64
-"""Maximum number of recent block coinbases that a NewHeight event carries."""
+"""Maximum number of recent blocks whose coinbase (proposer address) is listed in a
+NewHeight event.
+"""
 
 
 class TimerKind(StrEnum):
@@ -29,9 +31,9 @@ class TimerKind(StrEnum):
 class NewHeight:
     """The chain head is now `parent`, so consensus on the next height can begin.
 
-    The driver sends this event at startup and after every block that consensus or sync
-    commits. `recent_coinbases` lists the coinbases of the latest blocks, oldest first
-    and ending with the parent's.
+    The engine receives this event at startup and after every committed block, including
+    blocks from block sync. `recent_coinbases` lists the proposer addresses of the
+    latest blocks, oldest first, ending with that of `parent`.
     """
 
     at_ms: int
@@ -95,10 +97,12 @@ class BlockValidated:
     valid: bool
     reason: str = ""
     certified: bool = False
-    """The `certified` flag of the ValidateBlock request."""
+    """Whether a quorum had already committed the block when validation was requested.
+    The value is copied from the ValidateBlock request.
+    """
     depends_on_clock: bool = False
-    """Whether the block failed only the local clock check, for which the proposer is
-    not blamed.
+    """Whether the block was rejected only because of this node's own clock or speed.
+    The proposer is not penalized in that case.
     """
 
 
@@ -121,19 +125,21 @@ class PeerConnected:
 
 @dataclass(frozen=True, slots=True)
 class RoutesChanged:
-    """The relay routes changed because links between peers failed or recovered."""
+    """The set of peers to which this node relays consensus messages has changed,
+    because a connection between other validators failed or recovered.
+    """
 
     at_ms: int
     routes: tuple[tuple[Address, tuple[Address, ...]], ...]
-    """Pairs of an author and the peers that have no link to it. This node relays the
-    author's messages to those peers.
+    """Pairs of (validator, the peers that have no connection to that validator). This
+    node relays the validator's messages to those peers.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class SigningForbidden:
-    """Signing is forbidden up to and including `height`, because peers hold signatures
-    by this validator that its safety log lacks.
+    """Signing is forbidden up to and including `height`. Peers hold messages signed
+    with this validator's key that are missing from its own log of signed messages.
     """
 
     at_ms: int

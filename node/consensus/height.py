@@ -77,7 +77,9 @@ from chandlery.node.primitives.types import Address
 
 
 def is_quorum(signed: Sequence[AnySigned], validators: ValidatorSet) -> bool:
-    """Return whether the authors are distinct validators and form a quorum."""
+    """Return whether the authors of the messages in `signed` are distinct validators
+    and form a quorum.
+    """
     authors = dict.fromkeys(s.author for s in signed)
     if len(authors) != len(signed) or len(authors) < validators.quorum:
         return False
@@ -93,7 +95,9 @@ def is_prepared(
 
 
 def prepare_of(claim: RoundChange) -> Prepare | None:
-    """Return the PREPARE for which `claim` reports a quorum, or None if it has none."""
+    """Return the PREPARE payload for the block that the ROUND_CHANGE `claim` reports as
+    prepared, or None if it reports no prepared block.
+    """
     if claim.prepared_round is None or claim.prepared_digest is None:
         return None
     return Prepare(claim.height, claim.prepared_round, claim.prepared_digest)
@@ -102,8 +106,8 @@ def prepare_of(claim: RoundChange) -> Prepare | None:
 def is_justified_round_change(
     message: RoundChangeMessage, validators: ValidatorSet
 ) -> bool:
-    """Return whether a ROUND_CHANGE either reports no prepared block or proves one from
-    an earlier round.
+    """Return whether a ROUND_CHANGE is valid. It must either report no prepared block,
+    or include a quorum of PREPAREs for that block from an earlier round.
     """
     claim = message.signed.payload
     if claim.round == 0:
@@ -130,7 +134,9 @@ def highest_prepared(
 
 
 def is_bound_to(message: ProposalMessage, parent: Header) -> bool:
-    """Return whether the proposed block has the signed digest and extends `parent`."""
+    """Return whether the proposed block's hash equals the hash that the proposer
+    signed, and the block is a child of `parent`.
+    """
     payload, header = message.signed.payload, message.block.header
     follows = header.parent_hash == parent.digest and header.number == payload.height
     return follows and header.digest == payload.digest
@@ -154,8 +160,9 @@ def is_justified_proposal(
     highest = highest_prepared(message.round_changes)
     if highest is None:
         return fresh
-    # A Byzantine validator may claim the same highest round as an honest one, with a
-    # different digest. The PREPAREs show which claim is true.
+    # Two ROUND_CHANGEs may report different blocks for the same highest prepared round,
+    # if one comes from a Byzantine validator. The block that has a quorum of PREPAREs
+    # is the one that was really prepared.
     expected = Prepare(
         proposal.height, highest.payload.prepared_round or 0, proposal.digest
     )
@@ -166,8 +173,8 @@ def is_justified_proposal(
 
 
 def _is_quorum_for_round(message: ProposalMessage, validators: ValidatorSet) -> bool:
-    """Return whether the proposal has a quorum of ROUND_CHANGEs for its height and
-    round, whose prepared rounds are all earlier.
+    """Return whether the PROPOSAL includes a quorum of ROUND_CHANGEs for its own height
+    and round. Any prepared round that they report must be earlier than that round.
     """
     proposal = message.signed.payload
     for signed in message.round_changes:
@@ -190,7 +197,9 @@ class Rounds:
     # --- round 0 ---
 
     def begin(self, pending: bool) -> None:
-        """Schedule round 0, or resume the round in the safety log after a restart."""
+        """Schedule the start of round 0. If this node already signed at this height
+        before a restart, resume the round in which it last signed instead.
+        """
         state, guard = self._state, self._out.guard
         if not state.active:
             return
@@ -204,7 +213,9 @@ class Rounds:
         self._start_in(max(idle_ms, self._config.min_block_interval_ms))
 
     def on_transactions_pending(self) -> None:
-        """Start round 0 after the batching delay, unless it is due sooner anyway."""
+        """Start round 0 after a short delay in which more transactions can arrive. Do
+        nothing if round 0 is already scheduled to start sooner.
+        """
         deadline_ms = self._out.deadlines.get(TimerKind.START)
         if deadline_ms is None:
             return
@@ -222,7 +233,9 @@ class Rounds:
             self._on_start()
 
     def _on_start(self) -> None:
-        """Start round 0, and build a block if this node proposes (UponBlockTimeout)."""
+        """Start round 0, and build a block if this node is the proposer
+        (`UponBlockTimeout` in the QBFT specification).
+        """
         state = self._state
         state.enter(0)
         state.begun_ms = self._out.now_ms
@@ -238,7 +251,8 @@ class Rounds:
         deadline_ms = self._out.deadlines.get(kind)
         if deadline_ms is None or event.round != state.round:
             return
-        if event.at_ms < deadline_ms:  # The deadline was extended meanwhile.
+        # The timer's deadline was postponed after this event was scheduled.
+        if event.at_ms < deadline_ms:
             self._out.rearm(kind, state)
             return
         del self._out.deadlines[kind]
@@ -255,10 +269,12 @@ class Rounds:
         """Return the round to enter after a timeout.
 
         This is the next round, or the lowest later round in which the live validators
-        can form a quorum. A validator that is two or more rounds behind is not counted:
-        it is Byzantine, or it has crashed and peers are relaying its last messages. If
-        round after round fails, one of the counted validators may only pretend to
-        participate, so the node jumps to the highest round of any live validator.
+        can form a quorum. A validator that is two or more rounds behind does not count
+        as live: it is Byzantine, or it has crashed and peers are relaying its last
+        messages.
+
+        If many rounds in a row fail, a Byzantine validator may be attending rounds
+        without voting. The node then jumps to the highest round of any live validator.
         """
         state = self._state
         coming = [r for r in self._rounds_of_present() if r >= state.round - 1]
@@ -293,7 +309,9 @@ class Rounds:
         return self._out.now_ms - self._config.alive_ms
 
     def pass_on_again(self, routes: Mapping[Address, Sequence[Address]]) -> None:
-        """Relay each author's latest messages to the peers in `routes`."""
+        """Relay the latest messages of each validator in `routes` to the peers that are
+        listed for that validator.
+        """
         justified = self._state.justified
         for author, peers in routes.items():
             messages = self._state.log.newest_of(author)
@@ -314,26 +332,32 @@ class Rounds:
         self._wait(round_)
 
     def on_accepted(self) -> None:
-        """Restart the round timer on a PROPOSAL, to allow time to validate and vote."""
+        """Restart the round timer after accepting a PROPOSAL, so that there is time to
+        validate the block and vote on it.
+        """
         self._wait(self._state.doublings)
 
     def _wait(self, doublings: int) -> None:
-        """Restart the round timer with the given backoff. Followers set no timers."""
+        """Restart the round timer, with the timeout doubled `doublings` more times. A
+        node that may not sign sets no timers.
+        """
         state, config = self._state, self._config
         state.doublings = doublings
         if not state.active:
             return
         wait_ms = config.timeout_ms(state.patience + doublings)
         self._out.set_timer(TimerKind.ROUND, wait_ms, state)
-        # Round 0 retransmits only if backoff has made it as long as a later round.
+        # Round 0 normally has no retransmission timer. Start one if the round's timeout
+        # has been raised above the base timeout.
         is_long = wait_ms > config.round_timeout_ms
         if is_long and TimerKind.RESEND not in self._out.deadlines:
             self._out.set_timer(TimerKind.RESEND, config.round_timeout_ms, state)
 
     def follow(self) -> None:
-        """Jump to a round that f+1 other validators have reached (UponRoundChange).
+        """Jump to a later round once f+1 other validators have reached it.
 
-        At least one of those validators is honest.
+        At most f validators are Byzantine, so at least one of the f+1 is honest
+        (`UponRoundChange` in the QBFT specification).
         """
         if self._state.log.highest <= self._state.round:
             return  # No validator is in a later round.
@@ -343,10 +367,14 @@ class Rounds:
             self._change(target)
 
     def _change(self, round_: int) -> None:
-        """Enter `round_` and broadcast a ROUND_CHANGE with the prepared certificate."""
+        """Enter `round_` and broadcast a ROUND_CHANGE. If this node has prepared a
+        block, the message includes the PREPAREs that prove it.
+        """
         state, prepared = self._state, self._state.prepared
         if round_ - state.round >= self._rounds_to_try:
-            state.in_vain = 0  # The long jump has reached other validators.
+            # This jump over many rounds catches up with the validators that are ahead,
+            # so restart the count of failed rounds.
+            state.in_vain = 0
         self.enter(round_)
         if prepared is None:
             self._out.sign(RoundChangeDraft(RoundChange(state.height, round_)), state)
@@ -355,11 +383,11 @@ class Rounds:
         self._out.sign(RoundChangeDraft(change, prepared.prepares), state)
 
     def on_presence(self) -> None:
-        """Adjust the round timer to the rounds that the live validators are in.
+        """Adjust the round timer according to which rounds the live validators are in.
 
-        The timer restarts, once per round, when a quorum is in this round. It is
-        shortened if a quorum needs validators in later rounds, because they will not
-        come back to this one.
+        The timer restarts, once per round, when a quorum of validators has reached this
+        round. The timer is shortened if a quorum would need validators that are already
+        in later rounds, because validators never return to an earlier round.
         """
         state, quorum = self._state, self._state.validators.quorum
         if state.round == 0 or not state.active:
@@ -371,22 +399,25 @@ class Rounds:
         elif sum(r >= state.round for r in rounds) >= quorum:
             full_ms = self._config.timeout_ms(state.patience + state.doublings)
             if not state.accepted:
-                # Do not leave immediately, or a Byzantine validator in a later round
-                # could outrun honest validators with slow links.
+                # Shorten the round, but do not end it immediately. Otherwise a
+                # Byzantine validator in a later round could make this node leave before
+                # messages from slow, honest validators arrive.
                 self._out.hasten(TimerKind.ROUND, full_ms // TIMEOUT_DIVISOR, state)
             elif full_ms == self._config.timeout_cap_ms:
-                # Timeouts have reached the cap, so a validator that is one timeout
-                # ahead would leave each round just as the others enter it. The shorter
-                # wait is enough, since any block executes in half of the cap.
+                # The timeout no longer grows, so this node would never catch up with a
+                # validator that is one round ahead. Shorten the round by a quarter.
+                # That leaves enough time, because block execution is limited to half of
+                # the maximum timeout.
                 self._out.hasten(
                     TimerKind.ROUND, full_ms - full_ms // TIMEOUT_DIVISOR, state
                 )
 
     def _on_quorum(self) -> None:
-        """Restart the timer now that a quorum is present in this round.
+        """Restart the round timer now that a quorum of validators has reached this
+        round.
 
-        The timeout doubles for each preceding round that failed with a quorum, unless
-        the proposer appears to be offline.
+        The timeout is doubled once for each preceding round that failed although it had
+        a quorum. It is not doubled if this round's proposer appears to be offline.
         """
         state, config = self._state, self._config
         state.is_live = True
@@ -436,7 +467,9 @@ class Rounds:
         self._out.emit(effect)
 
     def on_block_built(self, event: BlockBuilt) -> None:
-        """Propose the new block. If it failed or is late, the round will time out."""
+        """Propose the block that was just built. If building failed, or the round has
+        already ended, propose nothing.
+        """
         justification = self._expected_justification()
         if event.block is None or event.round != self._state.round:
             return
@@ -444,19 +477,25 @@ class Rounds:
             self._propose(event.block, justification)
 
     def on_block_obtained(self, block: BlockReference) -> None:
-        """Propose a fetched block if this round's justification requires that block."""
+        """Propose a block that was just fetched, if it is the previously prepared block
+        that this node must propose again in this round.
+        """
         justification = self._expected_justification()
         if justification is not None and justification.digest == block.digest:
             self._state.remember(block)
             self._propose(block, justification)
 
     def _expected_justification(self) -> Justification | None:
-        """Return the justification of this node's pending proposal, if there is one."""
+        """Return the messages that justify the PROPOSAL that this node is about to
+        send, or None if it is not about to send one.
+        """
         state = self._state
         return state.justification if state.phase is Phase.PROPOSAL else None
 
     def _propose(self, block: BlockReference, justification: Justification) -> None:
-        """Sign and send a PROPOSAL, which this node then validates like any other."""
+        """Sign and send a PROPOSAL. This node then receives and validates its own
+        PROPOSAL in the same way as one from a peer.
+        """
         state = self._state
         proposal = Proposal(state.height, state.round, block.digest)
         changes, prepares = justification.round_changes, justification.prepares
@@ -476,7 +515,9 @@ class Height:
         """Process a message for this height."""
         state, signed = self.state, message.signed
         if signed.author not in state.validators.members:
-            return  # The author may be a former validator, so it is not reported.
+            # Ignore the message without a penalty: its author may be a former
+            # validator.
+            return
         if signed.author == self._own:
             self._keep_own(message)
         if state.phase is Phase.FINAL or not self._take(peer, message):
@@ -487,9 +528,9 @@ class Height:
         self._advance()
 
     def _pass_on(self, source: Address | None, message: Message) -> None:
-        """Relay a message to the peers that have no link to its author.
+        """Relay a message to the peers that have no direct connection to its author.
 
-        A PROPOSAL is relayed only if it is justified.
+        A PROPOSAL is relayed only if it has passed QBFT's justification check.
         """
         if isinstance(message, ProposalMessage) and message is not self.state.justified:
             return
@@ -504,10 +545,11 @@ class Height:
             self.state.own[payload.code] = message
 
     def _take(self, peer: Address | None, message: Message) -> bool:
-        """Store a message and return whether it counts.
+        """Store a message, and return False if it is invalid or conflicts with an
+        earlier one.
 
-        If a validator sends two conflicting payloads, the first counts and both are
-        recorded as evidence.
+        If a validator sends two conflicting messages, only the first is used, and both
+        are recorded as evidence of double signing.
         """
         log = self.state.log
         known: AnySigned | None
@@ -533,17 +575,21 @@ class Height:
         if evidence is not None:
             self._out.emit(RecordEvidence(evidence))
             if message.signed.author != self._own:
-                # The author's key may be in use on two hosts. Sending the message back
-                # lets the host that did not sign it notice.
+                # The conflict may mean that two hosts use the same validator key. Send
+                # the message to that validator, so that a host that did not sign the
+                # message can detect the other host.
                 self._out.emit(SendTo(message.signed.author, message))
         return False
 
     def _advance(self) -> None:
-        """Take every step that the stored messages now allow."""
+        """Advance the protocol as far as the stored messages allow: change round,
+        propose a block, or send a COMMIT.
+        """
         state = self.state
         if state.phase is Phase.FINAL:
             return
-        if state.round or state.log.highest:  # Most heights end in round 0.
+        # Most heights finish in round 0 and can skip these round change checks.
+        if state.round or state.log.highest:
             self.rounds.follow()
             self.rounds.on_presence()
         if state.phase is Phase.PROPOSAL:
@@ -578,8 +624,8 @@ class Height:
     def _on_late(self, message: ProposalMessage) -> None:
         """Keep a PROPOSAL that arrived too late for this node to vote on.
 
-        A quorum may still commit its block, and validators in that round may depend on
-        this node to relay it.
+        Other validators may still commit the proposed block. They may also depend on
+        this node to relay the PROPOSAL to them.
         """
         state, kept = self.state, self.state.justified
         state.remember(message.block)
@@ -627,7 +673,9 @@ class Height:
             self._advance()
 
     def _on_block_invalid(self, event: BlockValidated) -> None:
-        """Report the proposer of an invalid block, or halt if a quorum committed it."""
+        """Handle a block that failed validation. Penalize its proposer, or stop the
+        node if a quorum of validators has committed the block.
+        """
         if event.certified:
             block = f"block {event.height} 0x{event.digest.hex()}"
             reason = f"a quorum committed {block}, invalid here: {event.reason}"
@@ -653,7 +701,8 @@ class Height:
         if len(prepares) < quorum:
             return
         state.phase = Phase.COMMIT
-        # After a crash our ROUND_CHANGE must still carry this certificate.
+        # The certificate is written to disk together with the COMMIT, because this
+        # node's ROUND_CHANGEs must include it even after a crash.
         state.prepared = PreparedCertificate(
             state.height, state.round, digest, tuple(prepares[:quorum])
         )
@@ -700,7 +749,9 @@ class Height:
         )
 
     def on_block_obtained(self, event: BlockObtained) -> None:
-        """Finalize or propose again a block that was fetched by its digest."""
+        """Handle a block that was fetched by its hash. Finalize the block if a quorum
+        has committed it; otherwise propose it again if this round requires that.
+        """
         certificate = self.state.certificate
         if certificate is None:
             self.rounds.on_block_obtained(event.block)

@@ -36,7 +36,9 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """A vote stating that the block was the first valid proposal seen in the round."""
+    """A PREPARE vote. It states that the block `digest` is the first valid proposal
+    that the sender saw in this round.
+    """
 
     height: int
     round: int
@@ -56,7 +58,9 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class RoundChange:
-    """A validator's move to `round`, with the block that it last prepared, if any."""
+    """The payload by which a validator announces that it has moved to `round`. It names
+    the block that the validator last prepared, if any.
+    """
 
     height: int
     round: int
@@ -71,7 +75,7 @@ P = TypeVar("P", Proposal, Prepare, Commit, RoundChange)
 
 @dataclass(frozen=True, slots=True)
 class Signed(Generic[P]):
-    """A payload with its recovered author."""
+    """A message payload with its signature and the address of its signer."""
 
     payload: P
     author: Address
@@ -98,7 +102,9 @@ class BlockReference:
 
 @dataclass(frozen=True, slots=True)
 class ProposalMessage:
-    """A PROPOSAL with its block and its justification, which is empty in round 0."""
+    """A signed PROPOSAL with its block. After round 0, it also includes the
+    ROUND_CHANGEs and PREPAREs that justify proposing that block.
+    """
 
     signed: Signed[Proposal]
     block: BlockReference

@@ -1,13 +1,15 @@
-"""The engine's state at the current height: received messages, round and effects.
+"""The consensus engine's state at the current height: received messages, the current
+round, and the actions to perform.
 
 Message storage is bounded. `MessageLog` keeps each validator's PROPOSALs, PREPAREs and
 COMMITs from its latest ROUNDS_KEPT rounds, and its latest ROUND_CHANGE. A second,
-different payload of the same type and round is recorded as evidence and otherwise
-ignored. Messages for later heights are buffered per authenticated peer, so a flooding
-peer fills only its own buffer.
+different message of the same type and round is recorded as evidence of double signing
+and otherwise ignored. Messages for later heights are buffered per authenticated peer,
+so a flooding peer fills only its own buffer.
 
-Every signature is requested through `Outbox.sign`. It refuses whatever the safety log
-forbids, and has the safety record made durable before the message is signed.
+Every signature is requested through `Outbox.sign`. That method refuses to sign a
+message that conflicts with an earlier one, and has each message logged to disk before
+it is signed.
 """
 
 from collections import deque
@@ -80,21 +82,29 @@ class MessageLog:
         self._heard_ms[author] = at_ms
 
     def add_proposal(self, signed: Signed[Proposal]) -> AnySigned | None:
-        """Store a PROPOSAL, or return the stored one that conflicts with it."""
+        """Store a PROPOSAL and return None. If its author already sent a different
+        PROPOSAL in the same round, return that earlier one instead.
+        """
         return _keep(self._proposals.setdefault(signed.author, {}), signed)
 
     def add_prepare(self, signed: Signed[Prepare]) -> AnySigned | None:
-        """Store a PREPARE, or return the stored one that conflicts with it."""
+        """Store a PREPARE and return None. If its author already sent a different
+        PREPARE in the same round, return that earlier one instead.
+        """
         return _keep(self._prepares.setdefault(signed.author, {}), signed)
 
     def add_commit(self, signed: Signed[Commit]) -> AnySigned | None:
-        """Store a COMMIT, or return the stored one that conflicts with it."""
+        """Store a COMMIT and return None. If its author already sent a different COMMIT
+        in the same round, return that earlier one instead.
+        """
         return _keep(self._commits.setdefault(signed.author, {}), signed)
 
     def add_round_change(self, message: RoundChangeMessage) -> AnySigned | None:
-        """Store a ROUND_CHANGE if it is the author's latest.
+        """Store a ROUND_CHANGE if it has its author's highest round so far, and return
+        None.
 
-        Return the stored one instead if it is for the same round and conflicts.
+        If the author already sent a different ROUND_CHANGE for the same round, return
+        that earlier one instead.
         """
         signed = message.signed
         latest = self._round_changes.get(signed.author)
@@ -158,13 +168,17 @@ class MessageLog:
         return heard_ms is not None and heard_ms >= since_ms
 
     def round_reached_by(self, count: int, apart_from: Address | None) -> int:
-        """Return the highest round that `count` other validators have reached, or 0."""
+        """Return the highest round that at least `count` validators have reached, or 0.
+        The validator `apart_from` is not counted.
+        """
         others = [r for who, r in self.reached.items() if who != apart_from]
         others.sort(reverse=True)
         return others[count - 1] if len(others) >= count else 0
 
     def rounds_of_present(self, since_ms: int, apart_from: Address | None) -> list[int]:
-        """Return the sorted rounds of the other validators active since `since_ms`."""
+        """Return, sorted, the highest round of each validator that has sent a message
+        since `since_ms`. The validator `apart_from` is left out.
+        """
         return sorted(
             round_
             for who, round_ in self.reached.items()
@@ -173,7 +187,8 @@ class MessageLog:
 
 
 def _keep(rounds: dict[int, Signed[P]], signed: Signed[P]) -> Signed[P] | None:
-    """Store `signed`, or return the stored payload of its round that conflicts.
+    """Store the message `signed` under its round and return None. If a different
+    message is already stored for that round, return the stored message instead.
 
     Only the latest ROUNDS_KEPT rounds are kept.
     """
@@ -203,10 +218,10 @@ def _matching(
 
 
 class FutureWindow:
-    """A bounded buffer, per peer, of the latest messages for future heights.
+    """A bounded buffer, per peer, of the latest consensus messages for future heights.
 
-    A node that is far enough behind to overflow the buffer catches up by sync, and then
-    needs only the latest messages.
+    Older messages can be dropped safely. A node that is so far behind that the buffer
+    overflows downloads the missing blocks through block sync instead.
     """
 
     def __init__(self) -> None:
@@ -251,9 +266,10 @@ class FutureWindow:
 MAX_KNOWN_BLOCKS = 8
 """Maximum number of proposed blocks remembered per height. The oldest are evicted."""
 RELAY_QUOTA = 16
-"""Maximum number of new messages relayed per validator and retransmission interval. An
-honest validator sends four per round; a Byzantine one could run through rounds without
-limit.
+"""Maximum number of one validator's new messages that this node relays per
+retransmission interval. An honest validator sends at most four messages per round. The
+limit stops a Byzantine validator from flooding peers with messages for ever higher
+rounds.
 """
 
 
@@ -270,10 +286,11 @@ class Phase(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Justification:
-    """The messages that entitle this node to propose in a round.
+    """The messages that entitle this node to propose a block in a round.
 
-    They are fixed when the node starts its proposal. Otherwise a late ROUND_CHANGE with
-    a prepared block would invalidate the new block that is being built.
+    The set of messages is fixed when the node starts to build its block. A ROUND_CHANGE
+    that arrives later is not added, because it could require proposing a different
+    block.
     """
 
     digest: Hash32 | None
@@ -290,18 +307,24 @@ class HeightState:
     validators: ValidatorSet
     started_ms: int
     active: bool
-    """Whether this node may sign as a validator at this height, or only follows."""
+    """Whether this node may sign consensus messages at this height. If not, it only
+    observes the other validators' votes.
+    """
     refusal: str
     """The reason why this node may not sign at this height; empty if it may."""
     missed: int
-    """Number of consecutive recent turns that the round 0 proposer missed."""
+    """Number of times in a row that this height's round 0 proposer has recently missed
+    its turn to propose.
+    """
     patience: int
     """Number of times that every timeout is doubled because the last block was slow."""
     log: MessageLog
     proposal_wait_ms: int
-    """The time that round 0 waits for its PROPOSAL."""
+    """Milliseconds to wait for a PROPOSAL in round 0 before the round times out."""
     begun_ms: int | None = None
-    """When round 0 began on this node; None if the PROPOSAL arrived first."""
+    """The time at which round 0 began on this node. None if the round has not begun, or
+    if a PROPOSAL arrived before the start timer fired.
+    """
     height: int = field(init=False)
     round: int = 0
     phase: Phase = Phase.WAITING
@@ -311,23 +334,33 @@ class HeightState:
     prepared: PreparedCertificate | None = None
     certificate: CommitCertificate | None = None
     is_stored: bool = False
-    """Whether the CommitBlock effect has been emitted."""
+    """Whether the engine has already requested (with CommitBlock) that this height's
+    final block be stored.
+    """
     blocks: dict[Hash32, BlockReference] = field(default_factory=dict)
     valid: dict[Hash32, None] = field(default_factory=dict)
     own: dict[MessageCode, Message] = field(default_factory=dict)
     """This node's latest message of each type, kept for retransmission."""
     is_live: bool = False
-    """Whether a quorum has been present in this round (`Rounds.on_presence`)."""
+    """Whether a quorum of validators has reached the current round (see
+    `Rounds.on_presence`).
+    """
     failed_live: int = 0
-    """Number of consecutive rounds that failed despite a quorum or a PROPOSAL."""
+    """Number of consecutive rounds that timed out even though a quorum of validators
+    had reached the round or a PROPOSAL had been accepted.
+    """
     doublings: int = 0
-    """Number of times that this round's timeout is doubled, on top of `patience`."""
+    """Number of times that the current round's timeout is doubled. These doublings are
+    in addition to those in `patience`, which apply to every round of the height.
+    """
     in_vain: int = 0
-    """Number of consecutive timeouts at which a quorum of live validators was in the
-    previous round or a later one.
+    """Number of consecutive round timeouts that occurred although enough validators for
+    a quorum were live and at most one round behind this node.
     """
     justified: ProposalMessage | None = None
-    """The latest justified PROPOSAL, which is relayed even after its round ends."""
+    """The latest PROPOSAL that passed QBFT's justification check. It is kept so that it
+    can be relayed to peers even after its round has ended.
+    """
 
     def __post_init__(self) -> None:
         self.height = self.parent.number + 1
@@ -345,7 +378,9 @@ class HeightState:
         self.is_live = False
 
     def remember(self, block: BlockReference) -> None:
-        """Remember a proposed block, evicting the oldest unneeded one at the limit."""
+        """Remember a proposed block. Above MAX_KNOWN_BLOCKS, evict the oldest block
+        other than the prepared block and the current round's proposal.
+        """
         self.blocks.setdefault(block.digest, block)
         if len(self.blocks) <= MAX_KNOWN_BLOCKS:
             return
@@ -360,16 +395,19 @@ class HeightState:
 
 
 class Relay:
-    """Chooses the peers to relay a message to: those with no link to its author.
+    """Chooses the peers to which a consensus message is relayed: those with no direct
+    connection to the message's author.
 
-    Each message is relayed only once, to prevent loops. A validator signs in a fixed
-    order (`SigningGuard`), so a message is new if it comes after the last one relayed
-    for that validator.
+    Each message is relayed only once, to prevent loops. A validator signs its messages
+    in a fixed order of round and type. So a message is new if it comes later in that
+    order than the last message relayed for the same validator.
     """
 
     def __init__(self) -> None:
         self.routes: dict[Address, tuple[Address, ...]] = {}
-        """Maps each author to the peers that have no link to it."""
+        """Maps each validator to the peers that have no direct connection to that
+        validator.
+        """
         self._newest: dict[Address, tuple[int, int]] = {}
         self._counts: dict[Address, int] = {}
 
@@ -379,13 +417,17 @@ class Relay:
         self._counts.clear()
 
     def begin_interval(self) -> None:
-        """Let each author have RELAY_QUOTA more messages relayed."""
+        """Start a new retransmission interval, in which up to RELAY_QUOTA messages of
+        each validator may be relayed.
+        """
         self._counts.clear()
 
     def peers_for(self, source: Address | None, message: Message) -> list[Address]:
-        """Return the peers to relay `message` to, excluding its `source`.
+        """Return the peers to which `message` should be relayed, excluding `source`,
+        the peer that delivered it.
 
-        The list is empty if the message is not new or its author's quota is used up.
+        The list is empty if the message was relayed before, or if RELAY_QUOTA messages
+        of its author have already been relayed in this interval.
         """
         author, payload = message.signed.author, message.signed.payload
         peers = self.routes.get(author)
@@ -401,7 +443,9 @@ class Relay:
 
 
 class Outbox:
-    """Collects the effects of one engine step, and tracks timers across steps."""
+    """Collects the actions (effects) that the consensus engine requests while it
+    handles one event. It also tracks the deadlines of the engine's timers.
+    """
 
     def __init__(self, guard: SigningGuard) -> None:
         self.guard = guard
@@ -417,13 +461,14 @@ class Outbox:
         return effects
 
     def emit(self, effect: Effect) -> None:
-        """Append an effect to the current step's list."""
+        """Add an action to the list that the current `Engine.step` call will return."""
         self._effects.append(effect)
 
     def sign(self, draft: Draft, state: HeightState) -> None:
-        """Emit the effects that log, sign and broadcast `draft`.
+        """Request that the unsigned message `draft` be logged to disk, signed and
+        broadcast.
 
-        Nothing is emitted if the draft conflicts with an earlier signature.
+        Nothing is requested if the message conflicts with one that was signed earlier.
         """
         if not state.active:
             return
@@ -461,6 +506,8 @@ class Outbox:
             self.cancel(kind)
 
     def report(self, peer: Address | None, reason: str) -> None:
-        """Report a protocol violation by `peer`; None (this node) is not reported."""
+        """Report a protocol violation by `peer`. Do nothing if `peer` is None, which
+        stands for this node itself.
+        """
         if peer is not None:
             self.emit(ReportPeer(peer, reason))

@@ -40,11 +40,11 @@ ORDER = (
 
 @dataclass(frozen=True, slots=True)
 class SafetyRecord:
-    """A safety log entry for a message that is about to be signed.
+    """A log entry that is written to disk before a consensus message is signed.
 
-    `digest` is the block hash; for a ROUND_CHANGE it is the prepared digest or None.
-    `prepared` is the prepared certificate held at the time, which a ROUND_CHANGE must
-    still carry after a crash.
+    `digest` is the block hash; for a ROUND_CHANGE it is the hash of the prepared block,
+    or None. `prepared` is the quorum of PREPAREs that the validator held at the time.
+    It is stored because later ROUND_CHANGEs must include it, even after a crash.
     """
 
     height: int
@@ -56,11 +56,13 @@ class SafetyRecord:
 
 @dataclass(frozen=True, slots=True)
 class SafetyState:
-    """The content of the safety log: the records of its latest height, oldest first.
+    """The content of the safety log, the file that lists what this validator has
+    signed.
 
-    Nothing may be signed up to and including height `sign_above`, which is set when a
-    restored or cloned log is detected. `can_sign` is False if the log is missing or
-    belongs to another validator or chain; the node then only follows.
+    `records` holds the entries of the latest height, oldest first. Nothing may be
+    signed up to and including height `sign_above`, which is set when the log turns out
+    to be an old or duplicated copy. `can_sign` is False if the log is missing or
+    belongs to another validator or chain; the node then does not vote.
     """
 
     records: tuple[SafetyRecord, ...] = ()
@@ -69,15 +71,17 @@ class SafetyState:
 
     @property
     def height(self) -> int:
-        """The latest height with a signature, or 0 if nothing has been signed."""
+        """The latest height at which this validator signed a message, or 0 if it has
+        signed none.
+        """
         return self.records[-1].height if self.records else 0
 
     @property
     def prepared(self) -> PreparedCertificate | None:
         """The prepared certificate with the highest round at the latest height.
 
-        It is not always the last one in the log, because earlier releases could write
-        certificates out of round order.
+        That certificate is not always the last one in the log, because logs written by
+        earlier releases may list certificates out of round order.
         """
         held = [r.prepared for r in reversed(self.records) if r.height == self.height]
         return max(filter(None, held), key=lambda found: found.round, default=None)
@@ -86,13 +90,16 @@ class SafetyState:
 class Permit(Enum):
     """The decision whether a payload may be signed."""
 
-    NEW = "new"  # It may be signed once its safety record is durable.
-    AGAIN = "again"  # It is already in the safety log and may be signed again.
+    NEW = "new"  # The message may be signed once it has been logged to disk.
+    # The identical message is already logged, so it may be signed again.
+    AGAIN = "again"
     NEVER = "never"
 
 
 class SigningGuard:
-    """Decides what may be signed, from the latest round in the safety log."""
+    """Decides whether a consensus message may be signed, by comparing it with what this
+    validator signed in its latest round.
+    """
 
     def __init__(self, safety: SafetyState) -> None:
         self._can_sign = safety.can_sign
@@ -121,7 +128,9 @@ class SigningGuard:
         return ""
 
     def forbid(self, height: int) -> bool:
-        """Forbid signing up to `height`, and return whether this extends the ban."""
+        """Forbid signing up to and including `height`. Return False if signing at that
+        height was already forbidden in this way.
+        """
         news = height > self._sign_above
         self._sign_above = max(self._sign_above, height)
         return news
@@ -163,7 +172,9 @@ class SigningGuard:
         )
 
     def has_signed_at(self, height: int) -> bool:
-        """Return whether `height` is the latest height with a signature."""
+        """Return whether `height` is the latest height at which this validator signed a
+        message.
+        """
         return self.height == height and bool(self._payloads)
 
     def may_propose(self, height: int, round_: int) -> bool:
@@ -176,8 +187,11 @@ class SigningGuard:
         return round_ == self.round and not blocking
 
     def lacks(self, payload: Payload) -> bool:
-        """Return whether `payload`, signed with this node's key, is newer than the
-        safety log or differs from the log's latest round.
+        """Return whether the local log of signed messages is missing `payload`, a
+        message that was signed with this node's key.
+
+        Only the latest logged round and later rounds can be checked. The result for a
+        message from an earlier round is False.
         """
         if not self._can_sign:
             return False
@@ -187,10 +201,12 @@ class SigningGuard:
         return self._payloads.get(payload.code) != payload
 
     def drafts(self) -> Iterator[Draft]:
-        """Yield the messages signed in the latest round, for resending after a restart.
+        """Yield the messages that were signed in the latest round, so that they can be
+        sent again after a restart.
 
-        A PROPOSAL is omitted because its block was not stored durably. A ROUND_CHANGE
-        is omitted if a newer certificate has replaced its PREPAREs.
+        A PROPOSAL is omitted, because its block was not stored on disk. A ROUND_CHANGE
+        is omitted if the PREPAREs that it must include have since been replaced by
+        those of a later round.
         """
         for code in ORDER:
             payload = self._payloads.get(code)

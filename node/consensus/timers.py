@@ -14,27 +14,38 @@ from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.types import Address
 
 ON_DEMAND_INTERVAL_MS = 100
-"""The default `min_block_interval_ms`, which selects on-demand block production."""
+"""The default value of `min_block_interval_ms`. On a chain with this value, blocks
+start when transactions arrive, without a fixed minimum interval.
+"""
 MAX_MISSED_TURNS = 3
-"""Maximum number of times that missed turns halve the wait for a proposer."""
+"""Maximum number of times that the timeout for a PROPOSAL is halved. It is halved once
+for each turn that the proposer has recently missed.
+"""
 PROMPT_MARGIN_MS = 25
-"""The margin in the timeout for a proposer that is presumed dead. It is added to 1.5
-times the longest observed PROPOSAL delay.
+"""Safety margin in the timeout for a proposer that is presumed to be offline. That
+timeout is this margin plus 1.5 times the longest observed delay of a PROPOSAL.
 """
 MAX_HALVINGS = 4
-"""Maximum number of times that a block's limits are halved, down to a sixteenth."""
+"""Maximum number of times that a new block's gas, size and build time limits are
+halved. The smallest limits are therefore a sixteenth of the normal ones.
+"""
 ALIVE_TIMEOUTS = 2
-"""A validator counts as present for this number of round timeouts after a message."""
+"""A validator is considered live for this number of round timeouts after its last
+message.
+"""
 RESENDS_PER_TIMEOUT = 2
 TIMEOUT_DIVISOR = 4
-"""Divides the round timeout when a quorum needs validators in later rounds."""
+"""A round's timeout is divided by this number when so many validators have moved on to
+later rounds that the round cannot reach a quorum.
+"""
 MAX_ROUND_JUMP = 1_000
-"""Maximum number of rounds that one timeout may skip. It keeps a Byzantine validator
-from pulling the others to the largest possible round number.
+"""Maximum number of rounds that a validator skips after one timeout. The limit stops a
+Byzantine validator from leading the others to the largest possible round number.
 """
 FAILED_ROTATIONS_BEFORE_JUMP = 2
-"""After this many full proposer rotations fail with a quorum present, a validator jumps
-to the highest round of any live validator.
+"""A validator jumps to the highest round of any live validator after this number of
+failed proposer rotations. A rotation is one round per validator. Only rounds that
+failed although a quorum was live are counted.
 """
 
 
@@ -50,8 +61,9 @@ class EngineConfig:
     round_timeout_ms: int = 2_000
     round_timeout_cap_factor: int = 8
     proposal_floor_ms: int = 0
-    """Minimum time that round 0 waits for its PROPOSAL. It applies even when the driver
-    decides when the round begins.
+    """Minimum time to wait for a PROPOSAL in round 0. It is needed for on-demand block
+    production, where the two delays that otherwise give this minimum (`gathering_ms`
+    and `min_block_interval_ms`) are zero.
     """
 
     @classmethod
@@ -67,14 +79,17 @@ class EngineConfig:
         )
 
     @classmethod
-    @lru_cache(16)  # This method is called at every height.
+    # The result is cached because this method is called at every height.
+    @lru_cache(16)
     def following_need(
         cls, own: Address | None, consensus: ConsensusConfig
     ) -> "EngineConfig":
-        """Return the same settings as `of`, adjusted for on-demand block production.
+        """Return the engine settings for a chain, adjusted for on-demand block
+        production.
 
         If the chain has the default block interval, round 0 begins as soon as the
-        engine learns of pending transactions, and the driver does the batching.
+        engine is notified of pending transactions. `node.driver.pacing` then batches
+        transactions by delaying that notification.
         """
         config = cls.of(own, consensus)
         if not follows_need(consensus):
@@ -105,10 +120,11 @@ class EngineConfig:
         return min(full_ms, max(short_ms, floor_ms))
 
     def patience_after(self, needed_ms: int) -> int:
-        """Return the number of doublings that makes the timeout twice `needed_ms`.
+        """Return how many times the base round timeout must be doubled to reach at
+        least twice `needed_ms`.
 
-        `needed_ms` is the last block's time from PROPOSAL to finality. Doubling stops
-        at the cap.
+        `needed_ms` is the time that the last block took from its PROPOSAL to finality.
+        Doubling stops at the maximum round timeout.
         """
         doublings = 0
         while self.timeout_ms(doublings) < min(2 * needed_ms, self.timeout_cap_ms):
@@ -127,12 +143,14 @@ class EngineConfig:
 
     @property
     def alive_ms(self) -> int:
-        """The time for which a validator counts as present after its last message."""
+        """The time for which a validator is considered live after its last message."""
         return self.round_timeout_ms * ALIVE_TIMEOUTS
 
 
 def follows_need(consensus: ConsensusConfig) -> bool:
-    """Return whether blocks are produced on demand, as with the default interval."""
+    """Return whether the chain produces blocks on demand, when transactions arrive.
+    This is the case if `min_block_interval_ms` has its default value.
+    """
     return consensus.min_block_interval_ms == ON_DEMAND_INTERVAL_MS
 
 
@@ -158,12 +176,13 @@ def missed_turns(
 
 
 class ProposerTimeouts:
-    """Chooses the round 0 timeout for each proposer from its earlier turns.
+    """Chooses how long to wait for each validator's PROPOSAL in round 0, based on how
+    that validator behaved in its earlier turns as proposer.
 
-    A proposer that missed a turn and has been silent since is presumed dead. Its
-    timeout is the observed delay of other PROPOSALs (network and build time) plus a
-    margin. Once it participates again, it gets the full timeout in its next turn. The
-    timeout of a live proposer is halved for each turn that it misses.
+    A proposer that missed a turn and has sent nothing since is presumed to be offline.
+    Its timeout is only a little longer than the observed delay of other validators'
+    PROPOSALs. Once it sends messages again, it gets the full timeout in its next turn.
+    The timeout of a live proposer is halved for each turn that it misses.
     """
 
     def __init__(self) -> None:
@@ -172,19 +191,24 @@ class ProposerTimeouts:
         self._signed_at: dict[Address, int] = {}
         """The latest height at which each validator signed a message."""
         self._passed: dict[Address, int] = {}
-        """The latest height at which each validator missed its turn."""
+        """The latest height at which each validator missed its turn to propose a block.
+        """
         self._ignored: dict[Address, int] = {}
-        """The number of consecutive turns that each validator missed while live."""
+        """For each validator, the number of consecutive turns to propose that it missed
+        even though it was sending other messages.
+        """
 
     def on_signed(self, author: Address, height: int) -> None:
-        """Record that `author` signed at `height`, even if its vote came too late."""
+        """Record that the validator `author` signed a message at `height`. Votes that
+        arrived too late to be counted are recorded too.
+        """
         self._signed_at[author] = max(height, self._signed_at.get(author, 0))
 
     def on_taken(self, proposer: Address, took_ms: int | None) -> None:
-        """Record that the block that `proposer` proposed in round 0 became final.
+        """Record that the round 0 block of `proposer` became final.
 
-        `took_ms` is the delay from the local start of the round to the PROPOSAL, or
-        None if the PROPOSAL arrived first.
+        `took_ms` is the time from the start of round 0 on this node to the arrival of
+        the PROPOSAL. It is None if the PROPOSAL arrived before the round started here.
         """
         self._ignored.pop(proposer, None)
         if took_ms is not None:
@@ -207,7 +231,11 @@ class ProposerTimeouts:
     def wait_ms(
         self, config: EngineConfig, proposer: Address, missed: int, patience: int
     ) -> int:
-        """Return how long round 0 waits for a proposer that has `missed` turns."""
+        """Return how many milliseconds to wait for the PROPOSAL of `proposer` in round
+        0.
+
+        `missed` is the number of turns in a row that this proposer has recently missed.
+        """
         full_ms = config.proposal_timeout_ms(0, patience)
         longest_ms = max(self._took_ms.values(), default=0)
         prompt_ms = min(full_ms, 3 * longest_ms // 2 + PROMPT_MARGIN_MS)
@@ -221,10 +249,12 @@ class ProposerTimeouts:
 
 
 def block_halvings(round_: int, missed: int) -> int:
-    """Return how many times to halve the limits of a new block.
+    """Return how many times to halve the gas, size and build time limits of a new
+    block.
 
-    In round 0, a proposer that missed turns builds a smaller block because its timeout
-    is shorter. From round 2 on, blocks shrink in every round, in case their size caused
-    the failures.
+    In round 0, the limits are halved once for each turn that the proposer recently
+    missed, because the other validators wait less long for such a proposer. From round
+    2 on, the limits are halved in every round, in case earlier rounds failed because
+    their blocks were too large.
     """
     return min(missed if round_ == 0 else round_ - 1, MAX_HALVINGS)
