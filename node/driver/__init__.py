@@ -1,1 +1,3 @@
-"""The node's main loop: steps the consensus engine and performs its effects."""
+"""The node's main loop (the driver). It feeds events to the consensus engine and
+performs the actions that the engine requests.
+"""

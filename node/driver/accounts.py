@@ -1,8 +1,9 @@
-"""Keeps the pool up to date with account changes that other senders caused.
+"""Keeps the transaction pool's cached nonces and balances up to date.
 
-A block reports only the accounts of its own senders. Under EIP-7702, any transaction
-can also raise another account's nonce or spend its balance. So after blocks with
-transactions, the accounts of all pending senders are read again on a worker thread.
+Executing a block reports changes only for the accounts that sent its transactions.
+Under EIP-7702, a transaction can also raise another account's nonce or spend that
+account's balance. So after a block with transactions, a worker thread reads the
+accounts of all senders in the pool again.
 """
 
 from collections.abc import Callable, Mapping
@@ -13,7 +14,9 @@ from chandlery.node.execution.executor import Executor, UnknownState
 from chandlery.node.primitives.types import Address, Hash32
 
 REFRESH_INTERVAL_MS = 500
-"""Minimum interval between two refreshes, because each one reads every sender."""
+"""Minimum interval between two refreshes of the pool's cached nonces and balances. A
+refresh is costly, because it reads the account of every sender in the pool.
+"""
 
 
 class AccountRefresher:
@@ -28,7 +31,9 @@ class AccountRefresher:
         self._earliest_ms = 0
 
     def on_head(self) -> None:
-        """Schedule a refresh if the new block may have changed a sender's account."""
+        """Schedule a refresh of the pool's cached nonces and balances if the new block
+        may have changed any of them.
+        """
         if self._context.head.hashes and len(self._context.pool):
             self._is_stale = True
             self._schedule()
@@ -46,7 +51,8 @@ class AccountRefresher:
         executor, digest = context.ports.executor, context.head.header.digest
         read = partial(_changed_senders, executor, digest, context.pool.accounts())
         if changed := await context.ports.lanes.admission(read):
-            # The head may have moved meanwhile, so these few accounts are read again.
+            # A new block may have been committed during the read on the worker thread,
+            # so read the changed accounts again at the current chain head.
             found = executor.view(context.head.header.digest).accounts(changed)
             touched = [
                 (at, n, wei) for at, (n, wei) in zip(changed, found, strict=True)
@@ -61,10 +67,13 @@ class AccountRefresher:
 def _changed_senders(
     executor: Executor, digest: Hash32, known: Mapping[Address, tuple[int, int]]
 ) -> list[Address]:
-    """Return the senders whose (nonce, balance) after a block differs from `known`."""
+    """Return the senders whose (nonce, balance) after the block `digest` differs from
+    their entry in `known`.
+    """
     senders = list(known)
     try:
         found = executor.view(digest).accounts(senders)
-    except UnknownState:  # The head has moved so far that this state was pruned.
+    # So many blocks were committed meanwhile that this block's state was pruned.
+    except UnknownState:
         return senders
     return [at for at, now in zip(senders, found, strict=True) if now != known[at]]

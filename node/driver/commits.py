@@ -32,21 +32,27 @@ from chandlery.node.primitives.types import Hash32
 log = logging.getLogger(__name__)
 
 START_POLL_S = 0.25
-"""Interval at which the clock is polled before the genesis time, since it may be reset.
+"""Interval at which the wall clock is checked while waiting for the genesis time. A
+single long sleep would miss adjustments to the clock.
 """
 MAX_UNWRITTEN = 64
-"""Maximum number of blocks whose index is not written yet; beyond it, commits wait."""
+"""Maximum number of blocks whose transaction index entries are not yet on disk. At this
+limit, the next commit waits until the entries are written.
+"""
 WRITE_AFTER_S = 10.0
 INDEX_BATCH_BLOCKS = MAX_UNWRITTEN // 2
-"""The index is written after WRITE_AFTER_S, or once this many blocks are staged. Writes
-are batched because each one touches pages all over the index.
+"""The transaction index is written to disk once this number of blocks is waiting, or
+after WRITE_AFTER_S. Writes are batched because each write touches pages all over the
+index.
 """
 CHANGES_BITS = bits_of(CHANGES_CONTRACT)
-"""The bloom bits that are set in every block with a vote on settings."""
+"""The bits that are set in a block's logs bloom when the block contains a validator's
+vote to change the chain's settings.
+"""
 
 
 class BodyForged(Exception):
-    """The body of a certified block does not match its header."""
+    """A peer sent transactions that do not match the header of a final block."""
 
 
 class Commits:
@@ -55,8 +61,8 @@ class Commits:
     def __init__(
         self, context: Context, pacing: Pacing, on_head: Callable[[bool], None]
     ) -> None:
-        """`on_head` is called before the engine is notified of a new head. Its argument
-        says whether the validator set has changed.
+        """`on_head` is called for each new chain head, before the consensus engine is
+        notified. Its argument says whether the validator set has changed.
         """
         self._context = context
         self._pacing = pacing
@@ -68,8 +74,9 @@ class Commits:
         self.begun = False
 
     def begin(self) -> None:
-        """Start notifying the engine of heads, beginning with the current one. Before
-        the genesis time, wait for it first.
+        """Start consensus by notifying the engine of the current chain head.
+
+        If the genesis time is still in the future, the notification waits until then.
         """
         if self._context.starts_in_s:
             if not self._is_waiting:
@@ -85,7 +92,9 @@ class Commits:
         self.begin()
 
     def on_commit(self, effect: CommitBlock) -> None:
-        """Commit a decided block, and then post NewHeight."""
+        """Commit a block that consensus has decided on, and then send a NewHeight event
+        to the consensus engine.
+        """
         self._context.tasks.spawn(self._commit_decided(effect.certificate))
 
     async def _commit_decided(self, certificate: CommitCertificate) -> None:
@@ -96,17 +105,20 @@ class Commits:
             return
         prepared = context.ports.store.body(digest)
         if prepared is None:
-            # Either sync has committed the block already, or it was evicted during a
-            # long height without being prepared here. In that case sync fetches it,
-            # because a quorum has it.
+            # The block's body is no longer available here. Either block sync has
+            # already committed the block, or the body was evicted from memory after
+            # many rounds. In the second case, block sync will fetch the block from a
+            # peer.
             log.warning("block %d is committed without a body", certificate.height)
             return
         block = Block.decode(prepared)
         await self.commit_synced(CertifiedBlock(block, certificate, prepared))
 
     async def commit_synced(self, certified: CertifiedBlock) -> None:
-        """Execute and commit a block that sync has verified, unless consensus has
-        committed that height meanwhile. Raises BodyForged.
+        """Execute and commit a block that was downloaded and verified by block sync.
+
+        Do nothing if consensus has meanwhile committed a block at that height. Raises
+        BodyForged if the transactions do not match the header.
         """
         digest = certified.block.digest
         body = self._context.bodies.get(digest)
@@ -117,8 +129,9 @@ class Commits:
             try:
                 body = await self._execute(certified)
             except UnknownState:
-                # While this task waited for the executor's thread, consensus advanced
-                # so far that the parent's state was pruned.
+                # The state of this block's parent has been pruned. That is expected if
+                # consensus committed later blocks while this task was waiting to
+                # execute the block.
                 if number <= self._context.height:
                     return
                 raise
@@ -168,7 +181,8 @@ class Commits:
                 nonlocal is_committed
                 store.append(final)
                 with lane.taken() as is_free:
-                    # Committing here saves a switch to the executor's thread.
+                    # If the executor is idle, commit its state on the current thread.
+                    # This saves a switch to the executor's own thread.
                     if is_free:
                         commit()
                         is_committed = True
@@ -183,8 +197,8 @@ class Commits:
                 await self._flush()
 
     def _next_validators(self, body: Body) -> ValidatorSet:
-        """Return the validator set after a block. A malformed contract state leaves the
-        set unchanged.
+        """Return the validator set that applies after this block. If the validator
+        contract's storage is malformed, the set stays unchanged.
         """
         continued, digest = self._context.genesis.continued, body.reference.digest
         if found := successors(continued, body.height, digest):
@@ -196,7 +210,9 @@ class Commits:
         return ValidatorSet(members)
 
     def _advance(self, final: FinalBlock, body: Body) -> None:
-        """Update the head, the pool and all other in-memory state in one step."""
+        """Update the chain head, the transaction pool and all other in-memory state for
+        a new final block, without yielding to other tasks.
+        """
         context, header = self._context, final.header
         changed = final.validators != context.head.validators
         context.measures.proposed(
@@ -245,7 +261,9 @@ class Commits:
         self._plan_flush()
 
     async def _flush(self) -> None:
-        """Write the transaction index; if the disk is full, retry later."""
+        """Write the transaction index to disk. If the disk is full, pause and return,
+        so that the caller can retry.
+        """
         context, store = self._context, self._context.ports.store
         try:
             await context.ports.lanes.background(store.flush)
@@ -267,7 +285,9 @@ class Commits:
 
 
 def _commit(executor: Executor, digest: Hash32, block: bytes) -> None:
-    """Commit a block, executing it again if the executor has discarded it."""
+    """Commit a block's state. If the executor has discarded the result of executing the
+    block, execute the block again first.
+    """
     try:
         executor.commit(digest)
     except UnknownState:

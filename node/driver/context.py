@@ -1,4 +1,6 @@
-"""The state that a driver's components share: ports, head, pool, tasks and timers."""
+"""The state that the components of the node's main loop share: external dependencies,
+the chain head, the transaction pool, tasks and timers.
+"""
 
 import asyncio
 import logging
@@ -40,24 +42,27 @@ from chandlery.node.txpool.queues import Dropped, DropReason
 
 
 class DriverTasks:
-    """The tasks and timers of one driver. An exception in any task stops the node."""
+    """The asyncio tasks and timers of the node's main loop. An exception in any task
+    stops the node.
+    """
 
     def __init__(self, on_failure: Callable[[BaseException], None]) -> None:
         self._on_failure = on_failure
-        # Each task maps to the height that it is bound to, or to -1.
+        # Maps each task to the block height whose commit cancels the task, or to -1 if
+        # no commit cancels it.
         self._tasks: dict[asyncio.Task[None], int] = {}
         self._alarms: list[Alarm] = []
 
     def spawn(self, work: Coroutine[Any, Any, None], height: int = -1) -> None:
-        """Start a task. If it is bound to a height, it is cancelled when that height is
-        final.
+        """Start a task. If `height` is given, the task is cancelled when the block at
+        that height becomes final.
         """
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = height
         task.add_done_callback(self._done)
 
     def cancel_through(self, height: int) -> None:
-        """Cancel the tasks bound to this height or a lower one."""
+        """Cancel the tasks that were started for this block height or a lower one."""
         for task, bound in list(self._tasks.items()):
             if 0 <= bound <= height:
                 task.cancel()
@@ -86,8 +91,8 @@ class Alarm:
     """A timer on the monotonic clock. Setting it again replaces the deadline.
 
     Most deadlines are postponed or cleared before they expire, several times per block.
-    The event loop's timer is left in place then, and checks the current deadline when
-    it fires.
+    To make that cheap, the underlying asyncio timer is not rescheduled. When it fires,
+    it checks whether the current deadline has really passed.
     """
 
     def __init__(self, clock: Clock, on_due: Callable[[], None]) -> None:
@@ -128,7 +133,8 @@ class Alarm:
         self._handle, deadline_ms = None, self._deadline_ms
         if deadline_ms is None:
             return
-        # The deadline was postponed, or the event loop's clock is ahead.
+        # The asyncio timer fired before the deadline: either the deadline was
+        # postponed, or asyncio's clock runs ahead of `_clock`.
         if self._clock.monotonic_ms() < deadline_ms:
             self._arm(deadline_ms)
             return
@@ -142,18 +148,19 @@ T = TypeVar("T")
 TRANSFER_GAS = 21_000
 """The gas of a plain transfer, which is the least that a transaction uses."""
 SMALL_GAS = 500_000
-"""Gas below which any block is executed within a few milliseconds."""
+"""A block that uses less gas than this always executes within a few milliseconds."""
 
 
 class ExecutorLane:
-    """A lock that lets one caller at a time change the executor's state.
+    """A lock that lets one caller at a time change the block executor's state.
 
         executed = await lane(partial(executor.execute, block))  # on its thread
         with lane.taken() as is_free:                            # on this thread
             if is_free:
                 executor.commit(digest)
 
-    Switching to another thread and back costs more than executing a small block.
+    The second form avoids switching to the executor's thread and back, which costs
+    more than executing a small block.
     """
 
     def __init__(self, lanes: Lanes) -> None:
@@ -161,7 +168,11 @@ class ExecutorLane:
         self._lock = threading.Lock()
 
     async def __call__(self, work: Callable[[], T], gas: float = math.inf) -> T:
-        """Run work on the executor's thread, or inline if it needs little gas."""
+        """Call `work` while holding the lock, normally on the executor's thread.
+
+        If `gas` is below SMALL_GAS and the lock is free, `work` may run directly on the
+        event loop instead.
+        """
         if gas < SMALL_GAS and self._lanes.small_at_once:
             with self.taken() as is_free:
                 if is_free:
@@ -216,7 +227,10 @@ class Requests(Generic[A]):
         question_of: Callable[[int], WireMessage],
         timeout_ms: int | None = None,
     ) -> A | None:
-        """Send `question_of(request_id)`, and return the response or None."""
+        """Send a request to `peer` and return its response, or None if there is none.
+
+        `question_of` builds the request message from a new request id.
+        """
         if len(self._open) >= MAX_OPEN:
             return None
         number = self._next_id
@@ -252,8 +266,9 @@ def _give_up(future: "asyncio.Future[A | None]") -> None:
 
 
 MAX_BODIES = 12
-"""Maximum number of executed blocks that are kept. It is below the executor's
-MAX_PENDING_BLOCKS, to leave room for the blocks that sync applies.
+"""Maximum number of executed, not yet final blocks that are kept in memory. It is below
+the executor's own limit (MAX_PENDING_BLOCKS), so that the executor has room for blocks
+from block sync as well.
 """
 
 
@@ -278,10 +293,11 @@ def reference_of(block: Block) -> BlockReference:
 
 
 class Bodies:
-    """The executed blocks of the current height by digest, oldest first.
+    """A cache of the executed blocks of the current height, keyed by block hash.
 
-    Every round may add a block, so the oldest is evicted at the limit. This loses
-    nothing, because prepared blocks are in the block store and can be executed again.
+    Every consensus round may add a block, so the oldest block is evicted at the limit.
+    Eviction is safe: a block that this node has prepared is also on disk and can be
+    executed again.
     """
 
     def __init__(self) -> None:
@@ -300,8 +316,8 @@ class Bodies:
         return gone
 
     def find(self, wanted: dict[Hash32, None]) -> dict[Hash32, bytes]:
-        """Return those of the wanted transactions that are in any of these blocks, by
-        hash.
+        """Search the cached blocks for the transaction hashes in `wanted`. Return a
+        mapping from hash to raw transaction for those that are found.
         """
         found = {}
         for body in self._bodies.values():
@@ -320,7 +336,9 @@ log = logging.getLogger(__name__)
 
 
 def _nowhere(_: str) -> str:
-    """Return no endpoint, which is the default for a node that cannot be dialled."""
+    """Return an empty endpoint. This is the default for a node that accepts no incoming
+    connections.
+    """
     return ""
 
 
@@ -331,26 +349,33 @@ class DriverSettings:
     request_timeout_ms: int = 400
     """Timeout of a request to a peer, after which another peer is asked."""
     link_grace_ms: int = 250
-    """Time for which a link may be missing before other validators are asked to relay.
+    """Time for which a connection to a validator may be down before this node asks the
+    other validators to relay that validator's messages.
     """
     sync_grace_ms: int = 300
-    """Time for which a peer may be ahead before its blocks are requested."""
+    """Time for which a peer may be ahead of this node before this node requests the
+    missing blocks.
+    """
     sync_timeout_ms: int = 3_000
     """Timeout of a request for blocks."""
     status_interval_ms: int = 2_000
-    """Maximum interval between status messages, which are also sent after commits."""
+    """Maximum interval between the status messages that report this node's chain head
+    to its peers. A status message is also sent after a block is committed.
+    """
     signature_check_ms: int = 5_000
-    """Interval at which peers are asked which of this node's signatures they hold."""
+    """Interval at which this node asks its peers for the latest messages signed with
+    its own key, to detect whether the key is also in use elsewhere.
+    """
     disk_retry_ms: int = 1_000
     """Interval between attempts to write to a full disk."""
     endpoint: str = ""
     """The HOST:PORT at which other nodes can dial this node, or ""."""
     endpoint_at: Callable[[str], str] = _nowhere
-    """Used without `endpoint`: maps the IP address that peers see to HOST:PORT, or to
-    "".
+    """A function that is used when `endpoint` is empty. It takes this node's IP address
+    as peers see it, and returns the HOST:PORT to announce, or "" to announce none.
     """
     public_url: str = ""
-    """The URL of the public JSON-RPC port, which is announced if it is set."""
+    """The URL of this node's public JSON-RPC port. If set, it is announced to peers."""
     standby_ms: int = 0
     """A retired setting, which is accepted and ignored."""
 
@@ -365,11 +390,11 @@ def _none_wait() -> int:
 
 @dataclass(frozen=True, slots=True)
 class DriverPorts:
-    """The driver's external dependencies.
+    """The external dependencies of the node's main loop.
 
-    `signer` is the node's key; a node whose address is not a validator only follows. If
-    `on_event` is set, it receives one JSON-serializable dict per event and effect, in
-    order, for the event log.
+    `signer` is the node's key; a node whose address is not a validator's does not vote.
+    If `on_event` is set, it is called with a JSON-serializable dict for each input and
+    output of the consensus engine, in order, for the event log.
     """
 
     clock: Clock
@@ -386,17 +411,20 @@ class DriverPorts:
     """The addresses of other nodes, which the transport reads to dial them."""
     records: RecordKeeper = field(default_factory=NoRecordKeeper)
     on_settings: Callable[[ConsensusConfig], None] = _unheard
-    """Called with the next height's settings whenever the validators have changed them.
+    """Called with the new consensus settings when a change that the validators voted
+    for takes effect.
     """
     on_wasted: Callable[[Address, int], None] = _unheard
-    """Called with a peer and the number of its transactions that were checked and
-    refused.
+    """Called with a peer's address and the number of transactions from that peer that
+    were just checked and refused.
     """
 
 
 @dataclass(slots=True)
 class Context:
-    """The shared state of one driver, used only on its event loop."""
+    """The state that the components of the node's main loop share. It may be used only
+    on the event loop's thread.
+    """
 
     genesis: Genesis
     ports: DriverPorts
@@ -406,7 +434,9 @@ class Context:
     head: FinalBlock
     """The newest final block."""
     post: Callable[[Event], None] = _unheard
-    """Posts an event to the engine. It is set once the engine exists."""
+    """Sends an event to the consensus engine. The default does nothing, and is replaced
+    once the engine has been created.
+    """
     bodies: Bodies = field(default_factory=Bodies)
     recent_coinbases: deque[Address] = field(
         default_factory=lambda: deque(maxlen=RECENT_COINBASES)
@@ -424,22 +454,25 @@ class Context:
     """Whether a block became final since this node started."""
     disk_full: bool = False
     unadmitted: Callable[[], int] = _none_wait
-    """Counts the transactions that have arrived but are not in the pool yet. It is set
-    once the intake exists.
+    """Returns the number of transactions that have arrived but are not in the pool yet.
+    The default is replaced once the `TransactionIntake` queue has been created.
     """
     foreign_signature_ms: int | None = None
-    """The last time that peers held a signature of this validator that its log lacks.
+    """The last time at which a peer delivered a message that was signed with this
+    node's key but is missing from its local log of signed messages.
     """
     executor_lane: ExecutorLane = field(init=False)
     participation: Participation = field(init=False)
     domain: SigningDomain = field(init=False)
     """The chain id and genesis hash to which signatures are bound."""
     schedule: Schedule = field(init=False)
-    """The settings changes that the validators have decided, as of the head."""
+    """The changes to the consensus settings that the validators have voted for, as
+    recorded in the state of the newest block.
+    """
     consensus: ConsensusConfig = field(init=False)
-    """The settings of the height after the head."""
+    """The consensus settings that apply to the next block."""
     rules: HeaderRules = field(init=False)
-    """The rules for validating the header after the head."""
+    """The rules for validating the next block's header."""
 
     def __post_init__(self) -> None:
         self.executor_lane = ExecutorLane(self.ports.lanes)
@@ -454,12 +487,17 @@ class Context:
         return self.tasks.alarm(self.ports.clock, on_due)
 
     def read_schedule(self) -> None:
-        """Read the scheduled settings changes from the head's state."""
+        """Read the scheduled changes to the consensus settings from the state of the
+        newest block.
+        """
         view = self.ports.executor.view(self.head.header.digest)
         self.schedule = Schedule(self.genesis.consensus, read_changes(view))
 
     def apply_schedule(self) -> None:
-        """Switch to the settings of the height after the head. Raises ReleaseTooOld."""
+        """Switch to the consensus settings that are scheduled for the next block.
+
+        Raises ReleaseTooOld if this release cannot run with those settings.
+        """
         consensus = self.schedule.at(self.height + 1)
         if consensus == self.consensus:
             return
@@ -485,8 +523,10 @@ class Context:
 
     @property
     def head_age_ms(self) -> int:
-        """Return the time since the head became final on this node, or since the node
-        started. Before the first block, time counts only from the genesis time.
+        """Return the milliseconds since this node committed its newest block, or since
+        the node started if that is more recent.
+
+        On a chain with no blocks yet, time before the genesis time is not counted.
         """
         age_ms = self.now_ms - self.head_since_ms
         if self.height:
@@ -512,8 +552,10 @@ class Context:
         return self.rules.base_fee_after(self.head.header)
 
     def gas_of(self, transactions: Sequence[Hash32]) -> float:
-        """Return the total declared gas of some transactions. Return infinity if one is
-        not in the pool, or if there are too many for a small block.
+        """Return the sum of the gas limits of the transactions with these hashes.
+
+        Return infinity if a transaction is not in the pool, or if there are so many
+        that the sum must reach SMALL_GAS.
         """
         if len(transactions) * TRANSFER_GAS >= SMALL_GAS:
             return math.inf
@@ -526,7 +568,9 @@ class Context:
         return self.pool.has_executable(self.next_base_fee)
 
     def note_dropped(self, dropped: Sequence[Dropped]) -> None:
-        """Count, log and publish the pool's drops, and remove them from the journal."""
+        """Count, log and publish the transactions that the pool has dropped, and remove
+        them from the on-disk journal of pending transactions.
+        """
         self.ports.journal.forget([item.hash for item in dropped])
         for item in dropped:
             self.dropped_counts[item.reason] += 1
@@ -538,9 +582,10 @@ class Context:
             self.dropped.publish_soon(item)
 
     async def write(self, work: Callable[[], None]) -> None:
-        """Run a durable write; if the disk is full, wait and retry.
+        """Run `work`, a durable write, on the disk thread. If the disk is full, wait
+        and retry.
 
-        Raises StorageFailed, after which nothing may be retried.
+        Any other storage error raises StorageFailed, and the write must not be retried.
         """
         loop = asyncio.get_running_loop()
         while True:

@@ -1,8 +1,9 @@
-"""The driver, which connects the pure consensus engine with disk, network and executor.
+"""The driver: the node's main loop, which connects the consensus state machine to the
+disk, the network and the block executor.
 
-It makes no consensus decisions, and performs the engine's effects in order. Data is
-durable before anything that depends on it is signed. Input from peers and clients can
-neither block the driver nor use unbounded memory.
+The driver makes no consensus decisions. It performs the actions that the state machine
+requests, in order. Data is durable before anything that depends on it is signed. Input
+from peers and clients can neither block the driver nor use unbounded memory.
 """
 
 import asyncio
@@ -50,16 +51,18 @@ from chandlery.node.txpool.pool import TxPool
 log = logging.getLogger(__name__)
 
 CONTRACT_BITS = bits_of(VALIDATOR_CONTRACT)
-"""The bloom bits that are set in every block with a vote on validators."""
+"""The bits that are set in a block's logs bloom when the block contains a vote to add
+or remove a validator.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class DriverStatus:
-    """The node's status for `status`, `doctor` and the metrics."""
+    """The node's status, for `chandlery status`, `chandlery doctor` and the metrics."""
 
     engine: EngineStatus | None
-    """The engine's status. It is None until enough peers have reported which of this
-    node's signatures they hold.
+    """The consensus engine's status, or None if consensus has not started. A validator
+    starts consensus only after enough peers have reported what its key signed earlier.
     """
     height: int
     digest: Hash32
@@ -75,7 +78,9 @@ class DriverStatus:
     pool_gapped: int
     disk_full: bool
     can_sign: bool
-    """False if the safety log is missing or belongs to another node."""
+    """False if the safety log (the file that lists what this validator has signed) is
+    missing or belongs to another node.
+    """
     dropped_events: int
     """The number of peers' messages that were dropped because the queue was full."""
     executor: str
@@ -87,19 +92,24 @@ class DriverStatus:
     """The number of stored double-signing proofs."""
     participation: SigningReport
     lost_logs: tuple[Address, ...]
-    """The validators that report a lost safety log, and therefore do not sign."""
+    """The validators that do not sign because they have lost their safety log, the file
+    that lists what a validator has signed.
+    """
     was_validator: bool
-    """Whether this node was a genesis validator or has ever signed. If it is not a
-    validator now, it was removed.
+    """Whether this node was a validator at genesis or has ever signed a consensus
+    message. This distinguishes a removed validator from a node that never was one.
     """
     consensus: ConsensusConfig
-    """The settings of the next height."""
+    """The consensus settings that apply to the next block."""
     next_change: Change | None
-    """The next scheduled change of the settings, if any."""
+    """The next scheduled change to the consensus settings, if any."""
     foreign_signature_age_ms: int | None
-    """Time since peers last held a signature of this validator that its log lacks."""
+    """Milliseconds since a peer last delivered a message that was signed with this
+    node's key but is missing from its local log of signed messages. None if that never
+    happened.
+    """
     is_at_head: bool = False
-    """Whether peers confirm that the head is the network's newest block."""
+    """Whether peers confirm that this node has the network's newest block."""
     has_new_block: bool = False
     """Whether a block became final since this node started."""
 
@@ -174,7 +184,9 @@ class Driver:
             on_confirmed=self._begin,
             refuse=self._fail,
         )
-        """The callbacks for the mesh (`node.driver.ports.Inbox`)."""
+        """The callbacks through which the network layer delivers peers' messages and
+        connection changes (`node.driver.ports.Inbox`).
+        """
         self._loop = self._make_loop()
         context.post = self._loop.post
         context.unadmitted = admission.unadmitted
@@ -186,21 +198,25 @@ class Driver:
 
     @property
     def head(self) -> FinalBlock:
-        """Return the newest final block, which names the next height's validators."""
+        """Return the newest final block, together with the validator set for the next
+        block.
+        """
         return self._context.head
 
     @property
     def rules(self) -> HeaderRules:
-        """Return the rules for validating the header after the head."""
+        """Return the rules for validating the next block's header."""
         return self._context.rules
 
     @property
     def consensus(self) -> ConsensusConfig:
-        """Return the consensus settings of the height after the head."""
+        """Return the consensus settings that apply to the next block."""
         return self._context.consensus
 
     async def start(self) -> None:
-        """Recover the state and the pool from disk. Raises StorageFailed."""
+        """Recover the chain state and the transaction pool from disk. Raises
+        StorageFailed.
+        """
         context, ports = self._context, self._context.ports
         self._ended = asyncio.get_running_loop().create_future()
         genesis = context.genesis
@@ -220,13 +236,13 @@ class Driver:
             context.head, context.recent_coinbases, context.is_validator
         )
         self._admit()
-        # The pool is restored before JSON-RPC starts, because a client's next nonce
-        # counts pending transactions.
+        # Restore the transaction pool before JSON-RPC starts. Otherwise a client that
+        # asks for its pending nonce would get one that it has already used.
         await self._admission.restore(ports.journal.load())
         self.inbox.catching_up.resume()
 
     async def run(self) -> None:
-        """Run until `stop`. Raises the errors that must stop the node."""
+        """Run the node until `stop` is called. A fatal error is raised instead."""
         assert self._ended is not None, "start() comes first"
         self._context.tasks.spawn(self._loop.run())
         self.inbox.start()
@@ -295,13 +311,17 @@ class Driver:
         return EngineLoop(self._engine, context, handlers, self._on_records)
 
     def _on_records(self, records: Sequence[SafetyRecord]) -> None:
-        """Handle safety records whose messages are about to be signed and sent."""
+        """Take note of consensus messages that this node is about to sign and send.
+        `records` holds their log entries.
+        """
         self.inbox.own.note(records)
         if records:
             self.inbox.spreading.on_vote()
 
     def _begin(self) -> None:
-        """Join consensus once peers have reported this node's earlier signatures."""
+        """Start consensus, provided that enough peers have reported which messages this
+        node's key signed earlier.
+        """
         if not self._commits.begun and self.inbox.own.is_confirmed:
             self._commits.begin()
 
@@ -321,8 +341,8 @@ class Driver:
         self._begin()
 
     def _admit(self) -> None:
-        """Allow validators and candidates to connect. Candidates need the chain before
-        they can sign.
+        """Allow the current validators, and the candidates for becoming validators, to
+        connect to this node. A candidate must download the chain before it can sign.
         """
         head = self._context.head
         view = self.executor.view(head.header.digest)
@@ -351,8 +371,8 @@ class Driver:
     async def _close(self) -> None:
         self._loop.close()
         await self._context.tasks.close()
-        # Work on a worker thread cannot be cancelled, and the caller is about to close
-        # the files that it uses, so wait until it has finished.
+        # Wait until each worker thread has finished its queued work. That work cannot
+        # be cancelled, and the caller is about to close the files that the work uses.
         lanes = self._context.ports.lanes
         for lane in (lanes.executor, lanes.disk, lanes.admission, lanes.background):
             await lane(lambda: None)

@@ -28,11 +28,11 @@ class BlockAndReceipts:
 
 @dataclass(frozen=True, slots=True)
 class FinalBlock(BlockAndReceipts):
-    """A block that the validators have agreed on, with everything that is stored with
-    it.
+    """A block that the validators have agreed on, with its receipts and commit
+    certificate.
 
-    Receipts are stored because recomputing them needs the parent's state, which may be
-    pruned.
+    Receipts are stored because recomputing them needs the state of the parent block,
+    which may have been pruned.
     """
 
     validators: ValidatorSet
@@ -83,6 +83,8 @@ class Topic(Generic[T]):
             raise errors[0]
 
     def publish_soon(self, news: T) -> None:
-        """Publish in the next loop iteration, so that consensus runs first."""
+        """Call the subscribers in the next event loop iteration, so that they do not
+        delay the consensus work in the current iteration.
+        """
         if self._calls:
             asyncio.get_running_loop().call_soon(self.publish, news)

@@ -20,28 +20,33 @@ from chandlery.node.gossip.records import (
 from chandlery.node.primitives.types import Address
 
 MIN_WITNESSES = 2
-"""Number of members that must report the same IP address before this node announces it.
+"""Number of validators or validator candidates that must report seeing this node at the
+same IP address before this node adds that address to its announced endpoints.
 """
 CORRECTION_MS = 5_000
-"""Minimum time between signing a record and signing a correction."""
+"""Minimum time after signing an announcement of this node's addresses before a
+corrected announcement may be signed.
+"""
 
 
 class PeerExchange:
-    """The exchange of node addresses between peers.
+    """The exchange of network addresses between peers.
 
-    A node signs its addresses (`node.gossip.records`) at startup, when they change, and
-    every hour. A new peer receives all known records, and new records are forwarded to
-    all peers. So nodes that have moved find each other through any third node, without
-    a change of configuration.
+    A node signs a record of its addresses (`node.gossip.records`) at startup, when they
+    change, and every hour. A new peer receives all known records, and new records are
+    forwarded to all peers. So nodes that have moved find each other through any third
+    node, without a change of configuration.
 
-    Peers also report the IP address from which a connection comes. If several members
-    agree, a node with a configured endpoint adds that address to its record, since its
-    address may have changed. A node without one announces the address if it belongs to
-    its own machine and not to a router.
+    Below, a member is a validator or a validator candidate.
+
+    Peers also report the IP address from which they see this node connect. If several
+    members report the same address, a node with a configured endpoint adds that address
+    to its record. A node without a configured endpoint announces the address only if it
+    belongs to the node's own machine and not to a router.
 
     A member's record is accepted from any peer. A non-member's record is accepted only
-    from that node, from members, and from peers that this node dialled. So an inbound
-    non-member can add only itself.
+    from that node, from members, and from peers that this node dialled. So a non-member
+    that connects to this node can add only its own record.
     """
 
     def __init__(self, context: Context) -> None:
@@ -49,7 +54,9 @@ class PeerExchange:
         self._book = context.ports.book
         self._own = context.ports.signer.address
         self._seen_as: dict[Address, str] = {}
-        """This node's IP address as each member last reported it."""
+        """This node's IP address as last reported by each peer that is a validator or a
+        validator candidate.
+        """
         self._renew_ms = 0
         self._signed_ms: int | None = None
         self._alarm = context.alarm(self._on_due)
@@ -59,7 +66,7 @@ class PeerExchange:
         self._on_due()
 
     def on_connected(self, peer: Address) -> None:
-        """Send all known records to a new peer."""
+        """Send all known node address records to a newly connected peer."""
         info = self._info(peer)
         if info is not None and info.wire_version >= RECORDS_SINCE:
             known = tuple(self._book.all(self._wall_ms))
@@ -67,8 +74,8 @@ class PeerExchange:
             self._context.ports.network.send(peer, NodeRecords(seen_as, known))
 
     def on_records(self, peer: Address, message: NodeRecords) -> None:
-        """Store the records that are new and are signed by the nodes that they
-        describe.
+        """Store the node address records that a peer sent. A record is stored only if
+        it is new and is signed by the node whose addresses it lists.
         """
         ports, info = self._context.ports, self._info(peer)
         if info is None:
@@ -93,7 +100,9 @@ class PeerExchange:
         self._set_alarm()
 
     def _is_news(self, info: PeerInfo, record: NodeRecord) -> bool:
-        """Return whether a record is new, and may be accepted from this peer."""
+        """Return whether a node address record is new and may be accepted from the peer
+        that sent it.
+        """
         if not self._book.is_news(record, self._wall_ms):
             return False
         if record.is_near and not is_near(_host(info)):
@@ -120,7 +129,10 @@ class PeerExchange:
         await ports.lanes.background(lambda: ports.records.save(known))
 
     def _renew(self) -> None:
-        """Sign both kinds of records again, except a kind that never had a location."""
+        """Sign fresh records of this node's peer endpoints and of its public JSON-RPC
+        URL. A record is skipped if it would be empty and there is no earlier address to
+        withdraw.
+        """
         ports = self._context.ports
         self._signed_ms = self._context.now_ms
         self._renew_ms = self._signed_ms + RENEW_MS
@@ -133,8 +145,10 @@ class PeerExchange:
                 self._book.note(record, None, self._context.now_ms)
 
     def _endpoints(self) -> str:
-        """Return the endpoints to announce: the configured one, and the same port at
-        the IP address that members report.
+        """Return the HOST:PORT endpoints that this node should announce.
+
+        They are the configured endpoint, and the same port at the IP address from which
+        validators see this node connect.
         """
         endpoint = self._context.settings.endpoint
         host, _, port = endpoint.rpartition(":")
@@ -142,7 +156,8 @@ class PeerExchange:
         seen = Counter(members).most_common(1)
         if not endpoint and seen:
             return self._context.settings.endpoint_at(seen[0][0])
-        # No member has reported an address yet, or all peers dialled this node.
+        # No endpoint is configured and no peer has reported this node's IP address, so
+        # keep the endpoint that was announced before, if any.
         if not endpoint:
             known = self._book.get(self._own, RecordKind.PEERS)
             return known.location if known else ""
@@ -156,8 +171,11 @@ class PeerExchange:
         return both if is_other and is_location(RecordKind.PEERS, both) else endpoint
 
     def _added_to(self, endpoint: str, port: str) -> str:
-        """Return the IP address that members agreed on earlier, from the last record.
-        After a restart this node may dial too few members to learn it again.
+        """Return the peer-reported IP address that this node's last address record
+        listed in addition to `endpoint`, or "".
+
+        The address is reused because, after a restart, too few peers may report it
+        again.
         """
         known = self._book.get(self._own, RecordKind.PEERS)
         before, _, added = (known.location if known else "").rpartition(" ")
@@ -165,12 +183,16 @@ class PeerExchange:
         return ip_of(host.strip("[]")) if (before, its_port) == (endpoint, port) else ""
 
     def _says(self) -> dict[RecordKind, str]:
-        """Return the location that each kind of record should announce now."""
+        """Return what this node should currently announce: its peer endpoints and its
+        public JSON-RPC URL, keyed by record kind.
+        """
         url = self._context.settings.public_url
         return {RecordKind.PEERS: self._endpoints(), RecordKind.PUBLIC: url}
 
     def _is_true(self) -> bool:
-        """Return whether this node's newest records announce its current locations."""
+        """Return whether this node's latest signed address records still match its
+        current addresses.
+        """
         known = {kind: self._book.get(self._own, kind) for kind in RecordKind}
         said = {
             kind: record.location if record else "" for kind, record in known.items()
@@ -197,26 +219,31 @@ def _host(info: PeerInfo) -> str:
 
 
 REPEAT_MS = 2_000
-"""Interval at which missing links are reported again."""
+"""Interval at which a validator repeats its report of the validators that it is not
+connected to.
+"""
 
 
 class Routes:
-    """The routes by which this node relays between peers that are not connected.
+    """The routes by which this node relays messages between peers that are not
+    connected to each other.
 
-    Validators send their messages to all connected peers. Where a link is missing,
-    other validators relay, so any connected graph of links is sufficient:
+    Validators send their messages to all connected peers. Where a connection is
+    missing, other validators relay, so any connected graph is sufficient:
 
-    - Each validator reports its missing links to the others (`Unlinked`), shortly after
-      they change and for as long as they last. A full mesh sends no such reports.
-    - A consensus message is relayed once to the peers without a link to its author
-      (`node.consensus.round_state.Relay`), and so are transactions (`node.gossip`).
-      Each link carries a message at most once in each direction.
+    - Each validator tells the others which validators it is not connected to
+      (`Unlinked`). It does so shortly after a change, and repeats the report while
+      connections are missing.
+    - A consensus message is relayed once to the peers that are not connected to its
+      author (`node.consensus.round_state.Relay`), and so are transactions
+      (`node.gossip`). Each connection carries a message at most once in each direction.
 
-    A follower immediately forwards transactions from its inbound peers to the peers
-    that it dialled.
+    A non-validator immediately forwards transactions from its inbound peers to the
+    peers that it dialled.
 
     A peer's report affects only what that peer receives, so a false report gains
-    nothing. Peers of the first release send no reports and receive no relayed messages.
+    nothing. Peers that run the first release send no reports and receive no relayed
+    messages.
     """
 
     def __init__(self, context: Context, gossip: Gossip) -> None:
@@ -224,13 +251,15 @@ class Routes:
         self._gossip = gossip
         self._told: tuple[Address, ...] = ()
         self._unlinked: dict[Address, tuple[Address, ...]] = {}
-        """The missing links that each peer has reported."""
+        """For each peer, the validators that the peer has reported not being connected
+        to.
+        """
         self._routes: dict[Address, tuple[Address, ...]] = {}
         self._alarm = context.alarm(self.tell)
 
     def on_connected(self, peer: Address) -> None:
-        """Report this node's missing links to a new validator peer, and update the
-        routes.
+        """Tell a newly connected validator which validators this node is not connected
+        to, and update the relay routes.
         """
         if self._told and peer in self._context.head.validators:
             self._context.ports.network.send(peer, Unlinked(self._told))
@@ -242,21 +271,24 @@ class Routes:
         self.on_changed()
 
     def on_unlinked(self, peer: Address, message: Unlinked) -> None:
-        """Update the routes from a peer's report of its missing links."""
+        """Update the relay routes after a peer has reported which validators it is not
+        connected to.
+        """
         self._unlinked[peer] = message.validators
         self._update()
 
     def on_changed(self) -> None:
-        """Update the routes and schedule a report, after links or validators have
-        changed.
+        """Handle a change in this node's connections or in the validator set. Update
+        the relay routes, and schedule a report of the missing connections.
         """
         self._update()
         grace_ms = self._context.settings.link_grace_ms
         self._alarm.set(self._context.now_ms + grace_ms)
 
     def tell(self) -> None:
-        """Report missing links. Only validators receive the report, since there may be
-        hundreds of followers.
+        """Tell the connected validators which validators this node is not connected to.
+
+        Non-validators do not receive the report, because there may be hundreds of them.
         """
         linked = self._linked_validators()
         own = self._context.ports.signer.address
@@ -274,7 +306,9 @@ class Routes:
             self._alarm.set(self._context.now_ms + REPEAT_MS)
 
     def _update(self) -> None:
-        """Recompute the routes. Only validators relay consensus messages."""
+        """Recompute which peers need messages relayed to them, and from which authors.
+        Only validators relay consensus messages.
+        """
         own = self._context.ports.signer.address
         linked = self._linked_validators() if self._context.is_validator else []
         routes = dict[Address, tuple[Address, ...]]()
@@ -290,7 +324,9 @@ class Routes:
             self._context.post(RoutesChanged(now_ms, tuple(routes.items())))
 
     def _upwards(self) -> dict[Address, Sequence[Address]]:
-        """Map each inbound peer to the peers that this node dialled."""
+        """Return a non-validator's routes for forwarding transactions: from each peer
+        that connected to this node, to all peers that this node dialled.
+        """
         peers = self._context.ports.network.peers()
         sources = [peer.address for peer in peers if not peer.inbound]
         return {peer.address: sources for peer in peers if peer.inbound}

@@ -1,10 +1,12 @@
-"""The consensus loop: drains events, steps the engine, persists, and performs effects.
+"""The consensus loop: feeds events to the consensus engine and performs the actions
+(effects) that the engine returns.
 
-The effects of one batch of events are persisted together before any is performed: first
-the bodies of prepared blocks, then the safety log, with one fsync. Only then is
-anything signed or sent. The node's own messages are processed before other events.
-While the disk is full the loop waits and signs nothing, but reads continue. Peers'
-events beyond MAX_QUEUED are dropped, and the peers resend them later.
+For each batch of events, all disk writes come first: the bodies of prepared blocks, and
+then the log of signed messages, with one fsync. Only then is anything signed or sent.
+The node's own messages are processed before other events.
+
+While the disk is full, the loop waits and signs nothing, but the node still serves
+reads. Peers' messages beyond MAX_QUEUED are dropped, and the peers resend them later.
 """
 
 import asyncio
@@ -57,16 +59,17 @@ class Steps(Protocol):
 
 
 class RefusedForSafety(Exception):
-    """The node must stop, because it or more than f other validators violated the
-    protocol.
+    """The node must stop, because consensus is no longer safe. Either this node is
+    faulty, or more validators violated the protocol than QBFT tolerates.
     """
 
     exit_code = 3
 
 
 class EngineLoop:
-    """The loop that feeds events to the engine. `handlers` perform the long-running
-    effects.
+    """The loop that feeds events to the consensus engine and performs the actions that
+    the engine returns. Slow actions, such as building a block, are delegated to
+    `handlers`.
     """
 
     def __init__(
@@ -97,9 +100,10 @@ class EngineLoop:
         self.dropped_events = 0
 
     def post(self, event: Event) -> None:
-        """Process an event immediately, or queue it while effects are being performed.
+        """Pass an event to the consensus engine immediately, or queue it if the loop is
+        still handling earlier events.
 
-        Events from peers are dropped if too many are queued.
+        Messages from peers are dropped if too many are queued.
         """
         if self._waiter is not None and not self._waiter.done():
             self._step_first(event, self._waiter)
@@ -138,12 +142,14 @@ class EngineLoop:
                 effects = self._step_all(batch)
 
     def _step_first(self, event: Event, waiter: asyncio.Future[list[Effect]]) -> None:
-        """Step the engine in the caller's task. Most events have no effects, so this
-        avoids waking `run`.
+        """Pass an event to the consensus engine directly in the caller's task. Most
+        events require no action, so this usually avoids waking the `run` task.
         """
         try:
             effects = self._step(event)
-        except Exception as error:  # The error must stop the node, not the caller.
+        # Hand the error to the `run` task, so that it stops the node instead of
+        # reaching the code that posted the event.
+        except Exception as error:
             waiter.set_exception(error)
             return
         if effects:
@@ -164,10 +170,12 @@ class EngineLoop:
         return effects
 
     def _without_superseded(self, effects: list[Effect]) -> list[Effect]:
-        """Drop votes for a height at which another block is already final.
+        """Remove this node's unsent votes for any height at which a different block is
+        already final.
 
-        Sync may commit that block while effects wait for the disk. The votes are then
-        useless, and the body that one of them needs may be gone.
+        This happens when block sync commits a block while the votes are waiting for a
+        disk write. The votes are then useless, and the body of the block that they
+        refer to may already have been deleted.
         """
         superseded = [
             effect.height
@@ -183,7 +191,9 @@ class EngineLoop:
         return final is not None and final.digest != effect.digest
 
     async def _persist(self, effects: Sequence[Effect]) -> None:
-        """Persist everything that later effects depend on. Raises StorageFailed."""
+        """Write to disk the block bodies and log records that must be durable before
+        this batch of messages is signed. Raises StorageFailed.
+        """
         effects = [e for e in effects if isinstance(e, PERSISTED)]
         if not effects:
             return
@@ -195,12 +205,13 @@ class EngineLoop:
         if bans:
             self._context.foreign_signature_ms = self._context.now_ms
         if not ports.safety.load().can_sign:
-            # Without a safety log, the node signs nothing and cannot record bans.
+            # This node has no usable log of signed messages. It signs nothing anyway,
+            # and has nowhere to record the heights at which signing is forbidden.
             bans = []
         if not (records or bodies or bans):
             return
-        # The records are noted before the write, because a failed write may still have
-        # reached the disk.
+        # Register these messages as signed before writing them to the log. Even a write
+        # that reports failure may have reached the disk.
         self._on_records(records)
 
         def work() -> None:
@@ -214,7 +225,9 @@ class EngineLoop:
         await self._context.write(work)
 
     def _body(self, effect: PersistBody) -> tuple[int, Hash32, bytes] | None:
-        """Return the block to persist, or None if sync has committed it meanwhile."""
+        """Return (height, hash, encoded block) for a prepared block that must be
+        stored, or None if block sync has meanwhile committed that block.
+        """
         bodies, store = self._context.bodies, self._context.ports.store
         body = bodies.get(effect.digest)
         block = body.block if body else store.body(effect.digest)
@@ -228,7 +241,9 @@ class EngineLoop:
         return effect.height, effect.digest, block
 
     def _perform(self, effects: Sequence[Effect]) -> list[Event]:
-        """Perform effects in order, and return the node's own messages as events."""
+        """Perform the actions that the consensus engine requested, in order. Return the
+        messages that this node signed, as events to feed back to the engine.
+        """
         own: list[Event] = []
         for effect in effects:
             if isinstance(effect, SignAndBroadcast):
@@ -246,8 +261,11 @@ class EngineLoop:
         return MessageReceived(context.now_ms, None, message)
 
     def _with_true_reference(self, draft: ProposalDraft) -> ProposalDraft:
-        """Use the transaction hashes of the body stored here, since a proposal's list
-        is not signed."""
+        """Return the PROPOSAL with the transaction hashes of the locally executed
+        block.
+
+        A hash list that came from a peer's PROPOSAL is not signed, so it may be wrong.
+        """
         body = self._context.bodies.get(draft.payload.digest)
         if body is None or body.reference == draft.block:
             return draft
@@ -293,7 +311,9 @@ class EngineLoop:
 
 
 def _height_of_vote(effect: Effect) -> int | None:
-    """Return the height of an effect that belongs to this node's vote, or None."""
+    """Return the block height if `effect` is a step in logging or signing one of this
+    node's consensus messages. Otherwise return None.
+    """
     match effect:
         case PersistBody(height=height):
             return height

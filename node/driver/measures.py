@@ -1,5 +1,5 @@
-"""A driver's counters and histograms for the metrics, and its event log entries for
-`chandlery replay`.
+"""The counters and histograms that the node's main loop reports as metrics, and the
+format of the event log that `chandlery replay` reads.
 """
 
 from bisect import bisect_left
@@ -22,7 +22,9 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.primitives.types import Address
 
 BOUNDS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
-"""Upper bounds of the buckets of every histogram. A last bucket has no upper bound."""
+"""Upper bounds, in seconds, of the histogram buckets. Every histogram has one more
+bucket for larger values.
+"""
 FIRST_ROUNDS = 4
 """Number of rounds that have their own metric label; all later rounds share one."""
 
@@ -54,25 +56,26 @@ class Histogram:
 
 
 class Measures:
-    """The measurements of one driver since its creation."""
+    """The counters and histograms of the node's main loop, since the node started."""
 
     def __init__(self) -> None:
         self.commit_rounds: Counter[str] = Counter()
         """The number of blocks, by the round in which they were committed."""
         self.late_messages: Counter[str] = Counter()
-        """The number of consensus messages for heights that were already final, by
-        kind.
+        """The number of consensus messages that arrived after their height was already
+        final, by message type.
         """
         self.pool_refused: Counter[str] = Counter()
         """The number of transactions that were not admitted, by reason."""
         self.evidence: Counter[str] = Counter()
-        """The number of double signatures detected since the start, by kind of message.
+        """The number of times that a validator was caught signing two conflicting
+        messages since this node started, by message type.
         """
         self.proposed_blocks: Counter[Address] = Counter()
         """The number of final blocks, by proposer."""
         self.missed_blocks: Counter[Address] = Counter()
-        """The number of turns in which a later proposer's block became final, by
-        validator.
+        """For each validator, the number of times that it was due to propose a block
+        but a later proposer's block became final instead.
         """
         self.round_s = Histogram()
         self.write_s = Histogram()
@@ -82,7 +85,8 @@ class Measures:
         served.
         """
         self.step_s: defaultdict[str, Histogram] = defaultdict(Histogram)
-        """The durations of engine steps, by type of event."""
+        """The time that the consensus engine takes to process an event, by event type.
+        """
         self._place = (0, 0)
         self._since_ms: int | None = None
 
@@ -94,13 +98,17 @@ class Measures:
     def proposed(
         self, validators: ValidatorSet, parent_coinbase: Address, coinbase: Address
     ) -> None:
-        """Count a final block for its proposer, and the turns missed before it."""
+        """Count a final block for its proposer, and count a missed turn for each
+        validator that was due to propose earlier at that height.
+        """
         self.proposed_blocks[coinbase] += 1
         for validator in validators.skipped(parent_coinbase, coinbase):
             self.missed_blocks[validator] += 1
 
     def validator_counters(self, validators: ValidatorSet) -> dict[str, dict[str, int]]:
-        """Return the counters by validator, including zeros for current validators."""
+        """Return the numbers of proposed and missed blocks per validator. Every current
+        validator is listed, even if its count is zero.
+        """
         return {
             family: {
                 f"0x{at.hex()}": counts[at] for at in (*validators.addresses, *counts)
@@ -112,8 +120,8 @@ class Measures:
         }
 
     def entered(self, height: int, round_: int, now_ms: int) -> None:
-        """Record that the engine is in this round, which ends the previous round if it
-        differs.
+        """Record that consensus is now at this height and round. If that is a change,
+        record the duration of the previous round.
         """
         if (height, round_) == self._place:
             return
@@ -139,8 +147,8 @@ class Measures:
         }
 
     def histograms(self) -> dict[str, dict[str, Histogram]]:
-        """Return the histograms by metric family and label. A family without labels
-        uses "".
+        """Return the histograms, keyed by metric name and then by label. A metric
+        without labels uses the empty string as its label.
         """
         return {
             "round_seconds": {"": self.round_s},
@@ -154,12 +162,12 @@ MESSAGES = (ProposalMessage, PrepareMessage, CommitMessage, RoundChangeMessage)
 
 
 def entry_of(item: object) -> dict[str, object]:
-    """Convert an event or effect to JSON, for `chandlery replay`.
+    """Convert an input (event) or output (effect) of the consensus engine to JSON, for
+    `chandlery replay`.
 
-    Every entry has its type's name. Bytes are hex, consensus messages are in wire
-    format (see `node.consensus.codec.decode_message`), and headers and blocks are
-    encoded. The output is deterministic: fields keep their order, and nothing depends
-    on hashing.
+    Every entry includes the name of its type. Bytes become hex, consensus messages are
+    in wire format (see `node.consensus.codec.decode_message`), and headers are RLP. The
+    output is deterministic: fields keep their order, and nothing depends on hashing.
     """
     jsonable = _jsonable(item)
     assert isinstance(jsonable, dict)

@@ -2,14 +2,14 @@
 
 A block costs every validator the same messages, signatures and fsyncs, whether it holds
 one transaction or a thousand. So a lone transaction starts a block immediately, while a
-steady flow is batched: blocks start LINGER_MS apart, or up to MAX_HOLD_MS after the
-previous one when many transactions are pending. Waiting ends once the pending
-transactions would fill TARGET_SHARE of the gas target.
+steady flow is batched. Blocks then start LINGER_MS apart, or up to MAX_HOLD_MS after
+the previous block when many transactions are pending. The delay ends early once the
+pending transactions would fill TARGET_SHARE of the EIP-1559 gas target.
 
-Every validator decides by its own pool and clock. Its round timer starts only when it
-stops waiting, so waiting causes no round change, and an earlier proposal is accepted
-immediately. A block interval set in the genesis or by a vote replaces the linger
-(`node.consensus.timers.follows_need`).
+Each validator decides from its own pool and clock. Its round timer starts only after
+the delay, so the delay causes no round change. A proposal that arrives during the delay
+is accepted immediately. If the genesis file or a vote sets a block interval, that
+interval replaces LINGER_MS (`node.consensus.timers.follows_need`).
 """
 
 import math
@@ -22,26 +22,37 @@ from chandlery.node.consensus.timers import follows_need, missed_turns
 from chandlery.node.driver.context import Context
 
 LINGER_MS = 40
-"""Time from the start of one block to the start of the next under a steady flow."""
+"""Time from the start of one block to the start of the next while transactions arrive
+steadily.
+"""
 RATE_WINDOW_MS = 200
 """Time window over which the transaction rate is measured."""
 LINGER_FROM = 1.5
 LINGER_FULLY_FROM = 2.5
-"""Transactions per LINGER_MS at which lingering begins, and at which it reaches its
-full length. A single client that sends transactions back to back waits about 20 ms.
+"""Blocks start to be delayed for batching when LINGER_FROM transactions arrive per
+LINGER_MS. The delay reaches the full LINGER_MS at LINGER_FULLY_FROM transactions. With
+these values, a single client that sends transactions back to back waits about 20 ms.
 """
 WAITING_PER_MS = 2
-"""Number of pending transactions per millisecond by which the next block is delayed."""
+"""Under load, the next block is delayed by one millisecond for each WAITING_PER_MS
+pending transactions.
+"""
 MAX_HOLD_MS = 300
 """Maximum delay of the next block while many transactions are pending."""
 TARGET_SHARE = 0.75
-"""Share of the gas target at which waiting ends; the rest is left for late arrivals."""
+"""The next block starts without further delay once the pending transactions would fill
+this share of the EIP-1559 gas target. The rest is left for transactions that arrive
+while the block is being started.
+"""
 
 
 def target_batch_size(header: Header, included: int) -> float:
-    """Return the number of pending transactions at which waiting ends, assuming that
-    they use as much gas as this block's. A block above its gas target raises the base
-    fee by up to an eighth (EIP-1559).
+    """Return the number of pending transactions at which the next block starts without
+    further delay.
+
+    The number keeps the next block below its gas target, because a larger block raises
+    the base fee (EIP-1559). Gas per transaction is estimated from the previous block,
+    whose header is `header` and whose transaction count is `included`.
     """
     if not header.gas_used or not header.base_fee_per_gas:
         return math.inf
@@ -49,8 +60,11 @@ def target_batch_size(header: Header, included: int) -> float:
 
 
 def hold_ms(waiting: int, included: int) -> int:
-    """Return how long to delay the next block, given the number of pending transactions
-    and the size of the previous block."""
+    """Return the milliseconds by which to delay the next block.
+
+    `waiting` is the number of pending transactions, and `included` is the number of
+    transactions in the previous block.
+    """
     if waiting >= included:
         return 0
     return min(MAX_HOLD_MS, waiting // WAITING_PER_MS)
@@ -65,14 +79,16 @@ def linger_ms(recent: int) -> int:
 
 
 class Pacing:
-    """The component that signals the engine, once per height, that transactions are
-    pending.
+    """Decides when the next block should start, and then notifies the consensus engine
+    that transactions are pending. It does so at most once per height.
     """
 
     def __init__(
         self, context: Context, on_begin: Callable[[], None] = lambda: None
     ) -> None:
-        """`on_begin` is called just before the engine is signalled."""
+        """`on_begin` is called just before the consensus engine is told to start a
+        block.
+        """
         self._context = context
         self._on_begin = on_begin
         self._alarm = context.alarm(self.on_admitted)
@@ -92,8 +108,10 @@ class Pacing:
             self._proposed_ms = self._context.now_ms
 
     def on_head(self, included: int) -> bool:
-        """Handle a new head with `included` transactions. Return True if the next block
-        should start now; otherwise TransactionsPending is posted later.
+        """Handle a new final block; `included` is its number of transactions.
+
+        Return True if the next block should start now. Otherwise a TransactionsPending
+        event is sent to the consensus engine when the next block is due.
         """
         context, began_ms, self._proposed_ms = self._context, self._proposed_ms, None
         final_ms = context.head_since_ms
@@ -114,16 +132,18 @@ class Pacing:
         return self._is_signalled
 
     def on_admitted(self) -> None:
-        """Signal the engine if a block is due. This is called after admissions and by
-        the timer.
+        """Tell the consensus engine to start a block if one is due.
+
+        This is called when transactions enter the pool, and when the batching delay
+        expires.
         """
         if not self._is_signalled and self._is_due():
             self._is_signalled = True
             self._context.post(TransactionsPending(self._context.now_ms))
 
     def _is_due(self) -> bool:
-        """Return whether pending transactions may start a block now. If they must wait,
-        set the timer.
+        """Return whether a block should start now for the pending transactions. If the
+        batching delay has not expired yet, set a timer for its end.
         """
         due_ms = None
         if self._context.has_executable:
@@ -138,13 +158,15 @@ class Pacing:
         return is_due
 
     def _is_negligible(self, wait_ms: int) -> bool:
-        """Return whether a delay is within the minimum block interval anyway."""
+        """Return whether delaying the next block by `wait_ms` would have no effect,
+        because the minimum block interval delays it at least as long.
+        """
         consensus = self._context.consensus
         return wait_ms + consensus.gathering_ms <= consensus.min_block_interval_ms
 
     def _is_proposer_expected_late(self) -> bool:
-        """Return whether the next proposer missed its last turn, so that the other
-        validators use a shorter timeout for it.
+        """Return whether the next block's proposer missed its last turn to propose. The
+        other validators use a shorter timeout for such a proposer.
         """
         validators = self._context.head.validators
         proposer = validators.proposer(self._context.head.header.coinbase, 0)

@@ -1,4 +1,6 @@
-"""Tracks which validators sign, for the status and the metrics."""
+"""Tracks which validators are signing consensus messages, for the node's status and
+metrics.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -17,11 +19,14 @@ from chandlery.node.primitives.types import Address
 
 SILENT_BLOCKS = 3
 SILENT_MS = 10_000
-"""A validator is reported as silent after both SILENT_BLOCKS and SILENT_MS, because a
-busy machine may skip a few blocks.
+"""A validator is reported as silent once it has signed nothing for both SILENT_BLOCKS
+blocks and SILENT_MS milliseconds. The block count alone is not enough, because a busy
+machine may skip a few blocks.
 """
 SEALS_AT_START = 8
-"""Number of recent certificates whose signers are recovered at startup."""
+"""Number of recent blocks whose commit certificates are read at startup, to learn which
+validators have been signing.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,18 +52,19 @@ class SigningReport:
 
 
 class Participation:
-    """A tracker of which validators sign, based on their messages and on blocks.
+    """Tracks which validators are signing, based on their messages and on final blocks.
 
-    A connected validator counts as silent after SILENT_BLOCKS without a message. A
-    validator that is not connected is judged by the blocks that it proposes and by its
-    seals in certificates, which followers can see too.
+    A connected validator counts as silent after SILENT_BLOCKS blocks and SILENT_MS
+    milliseconds without a message. A validator that is not connected is judged by the
+    blocks that it proposes and by its signatures in commit certificates.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._last: dict[Address, LastSigned] = {}
         self._disconnected_at: dict[Address, int] = {}
-        """For each disconnected validator, the height that was in progress at the time.
+        """For each disconnected validator, the block height that consensus was working
+        on when the validator disconnected.
         """
 
     def note_seals(
@@ -70,15 +76,16 @@ class Participation:
         newest = range(max(1, height - SEALS_AT_START + 1), height + 1)
         for stored in filter(None, map(store.at, newest)):
             certificate = CommitCertificate.decode(stored.certificate)
-            # A damaged certificate is reported by the code that depends on it.
+            # Skip a damaged certificate. It is used only for statistics here, and the
+            # code that really needs the certificate reports the damage.
             with suppress(CertificateError):
                 self.note(signers_of(certificate, domain, verifier), certificate.height)
 
     def resume(
         self, head: FinalBlock, coinbases: Sequence[Address], is_validator: bool
     ) -> None:
-        """Initialize from the proposers of the newest blocks, with no peer connected
-        yet.
+        """Initialize the tracker at startup, before any peer is connected. `coinbases`
+        lists the proposers of the newest blocks, oldest first.
         """
         first = head.header.number - len(coinbases) + 1
         for number, coinbase in enumerate(coinbases, first):
@@ -91,7 +98,7 @@ class Participation:
     def report(
         self, own: Address, head: FinalBlock, peers: Iterable[PeerInfo]
     ) -> SigningReport:
-        """Return the signing activity for the status."""
+        """Return the other validators' signing activity, for the node's status."""
         connected = {peer.address for peer in peers}
         others = [a for a in head.validators.addresses if a != own]
         now_ms, last = self._now_ms(), self._last
@@ -109,7 +116,9 @@ class Participation:
                 self._last[validator] = LastSigned(height, now_ms)
 
     def on_head(self, head: FinalBlock) -> None:
-        """Adopt the head's validator set. New validators count as just seen."""
+        """Switch to the validator set of the new block `head`. A newly added validator
+        is treated as if it had just signed.
+        """
         members, height = head.validators.addresses, head.header.number
         for address in [a for a in self._last if a not in head.validators]:
             del self._last[address]
@@ -120,15 +129,15 @@ class Participation:
         self._disconnected_at.pop(peer, None)
 
     def on_disconnected(self, peer: Address, head: FinalBlock) -> None:
-        """Record a disconnection. The peer counts as absent until it signs a later
-        height.
+        """Record that a validator disconnected. It is reported as not signing until it
+        signs at a height above the one that is now in progress.
         """
         if peer in self._last:
             self._disconnected_at[peer] = head.header.number + 1
 
     def signs(self, validator: Address, head: FinalBlock, is_connected: bool) -> bool:
-        """Return False if a validator is silent, or has not signed since it
-        disconnected.
+        """Return whether a validator is taking part in consensus. It is not if it has
+        signed nothing for too long, or nothing since it disconnected.
         """
         last = self._last.get(validator)
         if last is None:

@@ -60,30 +60,33 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_SERVING = 2
 BYTES_PER_S = 16_000_000
 LEAST_BLOCK_BYTES = 16_000
-"""Minimum bytes charged per block, because reading a small block costs more than
-sending it.
+"""Minimum number of bytes that each served block counts toward a peer's rate limit. For
+small blocks, the cost of reading them exceeds the cost of sending them.
 """
 BURST_BYTES = BYTES_PER_S // 2
-"""Bytes that an idle peer can be sent without delay."""
+"""Number of bytes of blocks that can be sent to a previously idle peer before the rate
+limit delays responses.
+"""
 PART_BLOCKS = 16
 PART_BYTES = PART_BLOCKS * LEAST_BLOCK_BYTES
 BETWEEN_PARTS_MS = PART_BYTES * 1000 // BYTES_PER_S
-"""A range of blocks is read in parts with this pause between them, so that it never
-delays a vote for long.
+"""Pause between the chunks in which a requested range of blocks is read from disk. The
+pauses keep a large request from delaying consensus votes on the event loop.
 """
 
 log = logging.getLogger(__name__)
 
 
 class BlockServer:
-    """The server for peers' requests for blocks, transactions and signatures.
+    """Serves peers' requests for blocks, transactions and signatures.
 
-    At most MAX_SERVING block requests per peer are served concurrently. Further ones
-    are ignored, and the peer then tries another node. Large responses are limited to
-    BYTES_PER_S per peer, because sending them delays consensus messages.
+    At most MAX_SERVING block requests per peer are served concurrently. Further
+    requests are ignored, and the peer then tries another node. Block responses are
+    limited to BYTES_PER_S per peer, because sending them delays consensus messages.
 
-    Blocks are read on the event loop, a few at a time. A worker thread would take the
-    GIL from the loop twice per block, and could be preempted while holding it.
+    Blocks are read on the event loop, a few at a time. A worker thread would delay the
+    event loop more: it would take the GIL twice per block, and the OS could preempt it
+    while it holds the GIL.
     """
 
     def __init__(
@@ -137,8 +140,8 @@ class BlockServer:
                 del self._reading[peer]
 
     def _charge(self, peer: Address, size: int) -> float:
-        """Charge a response to the peer's rate limit, and return the seconds to delay
-        it.
+        """Count a response of `size` bytes toward the peer's rate limit. Return the
+        number of seconds to wait before sending the response.
         """
         budget = self._budgets.get(peer)
         if budget is None:
@@ -163,7 +166,8 @@ class BlockServer:
         size = 0
         while height < end:
             if found:
-                # A peer's concurrent requests share one read rate.
+                # Multiply the pause by the peer's number of concurrent requests, so
+                # that more requests do not raise its total read rate.
                 ranges = self._reading[peer]
                 await asyncio.sleep(ranges * BETWEEN_PARTS_MS / 1000)
             part = store.blocks(height, min(PART_BLOCKS, end - height), PART_BYTES)
@@ -196,15 +200,18 @@ def _size(answer: Blocks | BlockByDigest) -> int:
 
 
 STATUS_INTERVALS = 5
-"""Number of status intervals after which a silent peer no longer confirms the head."""
+"""A peer's last status message counts as evidence that this node is up to date for this
+number of status intervals.
+"""
 OVERDUE_PERIODS = 3
-"""Number of empty block periods after which the head is too old to be the newest block.
+"""If this node's newest block is older than this number of empty block periods, the
+network is assumed to have a newer block.
 """
 
 
 class SyncRunner:
-    """The runner of the sync state machine (`node.gossip.catch_up`), which sends its
-    requests and applies its blocks.
+    """Runs the block sync state machine (`node.gossip.catch_up`): sends its block
+    requests to peers and commits the downloaded blocks.
     """
 
     def __init__(self, context: Context, commits: Commits) -> None:
@@ -219,18 +226,26 @@ class SyncRunner:
         )
         self._alarm = context.alarm(self._on_due)
         self._reported: dict[Address, tuple[int, int]] = {}
-        """The height in each connected peer's last status, and when that arrived."""
+        """For each connected peer, the block height in its last status message and the
+        time at which that message arrived.
+        """
 
     def is_at_head(self) -> bool:
-        """Return whether this node has evidence that no newer block exists.
+        """Return whether this node has evidence that it holds the network's newest
+        block.
 
-        A quorum of validators at this height is evidence. A node with fewer links needs
-        a recent head and a peer at its height. That peer may be stale itself, so a new
-        block must also have arrived since the start, unless this node only follows and
-        the peer is a validator.
+        It is enough if a quorum of validators reports no newer block. With fewer
+        connections, three conditions must all hold:
+
+        - This node's newest block has a recent timestamp.
+        - At least one peer reports no newer block.
+        - This node has received a block since it started, which shows that its peers
+          are not stale. This is not required of a non-validator whose peer is a
+          validator.
         """
         context, validators = self._context, self._context.head.validators
-        # While blocks are being made, some peer always commits a moment earlier.
+        # Allow peers to be one block ahead while the chain is growing, because some
+        # peer always commits each block a moment before this node does.
         highest = context.height + int(context.has_new_block)
         if self.machine.is_active or self.machine.target > highest:
             return False
@@ -248,14 +263,20 @@ class SyncRunner:
         return is_fed and self._is_head_recent()
 
     def _is_head_recent(self) -> bool:
-        """Judge the head by its timestamp: it may have arrived only now, yet be old."""
+        """Return whether this node's newest block is recent.
+
+        The block's timestamp is used rather than its arrival time, because block sync
+        may have just delivered an old block.
+        """
         context, consensus = self._context, self._context.consensus
         age_s = context.ports.clock.wall_s() - context.head.header.timestamp
         periods_s = OVERDUE_PERIODS * consensus.empty_block_period_ms / 1000
         return age_s <= periods_s + consensus.max_clock_drift_s
 
     def resume(self) -> None:
-        """Continue sync from the head, with the rules of the height after it."""
+        """Continue block sync from the current chain head, using the validation rules
+        that apply to the next block.
+        """
         head, now_ms = self._context.head, self._context.now_ms
         if self.machine.checks.rules is not (rules := self._context.rules):
             self.machine.checks = replace(self.machine.checks, rules=rules)
@@ -263,9 +284,11 @@ class SyncRunner:
         self._perform(self.machine.on_head(head.header, head.validators, now_ms))
 
     def _limits(self) -> SyncLimits:
-        """Return the sync timeouts. A node that receives the votes of a quorum commits
-        through consensus a moment after its peers, so only such a node gets a grace
-        period.
+        """Return the timeouts for block sync.
+
+        A node that receives the validators' votes normally commits each block by
+        itself, a moment after its peers. It therefore waits for a grace period before
+        requesting a block. Any other node requests new blocks immediately.
         """
         settings = self._context.settings
         hears_quorum = self._context.is_validator or self._follows_quorum()
@@ -273,8 +296,10 @@ class SyncRunner:
         return SyncLimits(grace_ms, settings.sync_timeout_ms)
 
     def _follows_quorum(self) -> bool:
-        """Return whether a follower sees consensus for every block. It needs links to
-        all validators, not just a quorum, because each one proposes in its turn.
+        """Return whether this non-validator is connected to every validator.
+
+        Only then does it receive every PROPOSAL, because the validators take turns to
+        propose.
         """
         validators = self._context.head.validators
         peers = self._context.ports.network.peers()
@@ -292,7 +317,9 @@ class SyncRunner:
         self._perform(self.machine.on_blocks(peer, answer, self._context.now_ms))
 
     def on_disconnected(self, peer: Address) -> None:
-        """Forget a disconnected peer, and reassign its request."""
+        """Forget a disconnected peer, and send its unanswered block request to another
+        peer.
+        """
         self._reported.pop(peer, None)
         self._perform(self.machine.on_disconnected(peer, self._context.now_ms))
 
@@ -320,8 +347,8 @@ class SyncRunner:
 
 
 class Peers:
-    """The `node.driver.ports.Inbox` that is passed to the mesh. Its methods never
-    block.
+    """Receives messages and connection changes from the network layer and dispatches
+    them (`node.driver.ports.Inbox`). Its methods never block.
     """
 
     def __init__(
@@ -334,8 +361,9 @@ class Peers:
         on_confirmed: Callable[[], None],
         refuse: Callable[[Exception], None],
     ) -> None:
-        """`on_confirmed` is called once enough peers have reported which of this
-        validator's signatures they hold. `refuse` stops the node with an error.
+        """`on_confirmed` is called once enough peers have reported which messages this
+        validator's key signed earlier. `refuse` is a callback that stops the node with
+        an error.
         """
         self.context = context
         self.spreading = spreading
@@ -371,7 +399,9 @@ class Peers:
         }
 
     def start(self) -> None:
-        """Announce this node to its peers, and ask them for its earlier signatures."""
+        """Announce this node to its peers, and ask them which messages this node's key
+        signed earlier.
+        """
         self.own.start()
         self.lost_logs.start()
         self.spreading.announce()

@@ -1,8 +1,9 @@
-"""The driver's interfaces to the outside world, as small protocols.
+"""The interfaces through which the node's main loop uses the outside world.
 
 They are implemented by `node.storage` (disk), `node.transport` (peers) and
 `node.execution` (state), and separately by the simulator. Methods are called on the
-driver's event loop. Blocking methods are marked, and are called through `Offload`.
+event loop. The exception is methods documented as blocking, which are called on a
+worker thread through `Offload`.
 """
 
 from collections.abc import (
@@ -83,25 +84,30 @@ class Offload(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Lanes:
-    """Worker threads for blocking work, each running one call after another.
+    """The worker threads for blocking work. Each thread runs one call at a time.
 
-    A block that executes for a second must delay neither the fsync before a signature
-    nor the admission of transactions, so each has its own lane. Simulations run
-    everything inline.
+    Each kind of work has its own thread. A slow block execution therefore delays
+    neither the fsync that precedes a signature nor the admission of transactions.
+    Simulations run all work inline instead.
     """
 
     executor: Offload
     """The thread that builds, executes, commits and discards blocks."""
     disk: Offload
-    """The thread that writes the safety log and the block store."""
+    """The thread that writes the block store and the log of signed consensus messages.
+    """
     admission: Offload
-    """The thread that recovers senders and reads accounts, which changes no state."""
+    """The thread that checks incoming transactions: it recovers their senders and reads
+    the senders' accounts. It never changes the chain state.
+    """
     background: Offload
-    """The thread for work that is not urgent, such as index writes and checks of
-    bodies.
+    """The thread for work that is not urgent, such as writing the transaction index and
+    checking a block's transactions against its header.
     """
     small_at_once: bool = field(default=False, kw_only=True)
-    """Whether to run work on the event loop if it is shorter than a thread switch."""
+    """Whether very short work runs directly on the event loop, because switching to a
+    worker thread would take longer than the work itself.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,28 +121,34 @@ class StoredBlock:
 
 
 class BlockStore(Protocol):
-    """Final blocks with their certificates, from which everything else can be rebuilt.
+    """The store of final blocks and their commit certificates. The chain state and the
+    indexes can be rebuilt from it.
 
-    Reads are fast and allowed from any thread; writes block and must not be concurrent.
+    Reads are fast and allowed from any thread. Writes are blocking calls and must not
+    run concurrently.
     """
 
     @property
     def identity(self) -> bytes:
-        """Return the 16 bytes that tie this store to the same node's safety log."""
+        """Return this store's 16-byte id. The node's log of signed messages holds the
+        same id, which shows that the two belong together.
+        """
         ...
 
     @property
     def oldest(self) -> int:
-        """The height from which the log is complete; 1 unless it is pruned."""
+        """The lowest height from which all blocks are stored. It is 1 unless old blocks
+        have been pruned.
+        """
         ...
 
     def head(self) -> StoredBlock | None:
-        """Return the newest block, or None before the first."""
+        """Return the newest stored block, or None if no block is stored yet."""
         ...
 
     def append(self, final: FinalBlock) -> None:
-        """Store the block after the head durably, and delete prepared blocks up to its
-        height. Raises StorageFailed and DiskFull.
+        """Durably append the next final block. Delete the blocks that `put_body` stored
+        for this height or lower ones. Raises StorageFailed and DiskFull.
         """
         ...
 
@@ -153,30 +165,36 @@ class BlockStore(Protocol):
         ...
 
     def blocks(self, first: int, count: int, max_bytes: int) -> list[StoredBlock]:
-        """Return consecutive blocks from height `first`; at least one if that height
-        exists.
+        """Return up to `count` consecutive blocks from height `first`, within
+        `max_bytes`. If the block at `first` exists, it is returned whatever its size.
         """
         ...
 
     def validators_of(self, digest: Hash32) -> ValidatorSet | None:
-        """Return the validator set with this digest, if a stored block has named it."""
+        """Return the validator set whose hash is `digest`, or None if no stored block
+        refers to that set.
+        """
         ...
 
     def stage(self, final: FinalBlock) -> None:
-        """Add a block to the in-memory index without blocking. `flush` writes it."""
+        """Add a block to the in-memory transaction index, without blocking. A later
+        `flush` writes the entries to disk.
+        """
         ...
 
     def flush(self) -> None:
-        """Write the staged index. A crash may lose the write; see `indexed_height`."""
+        """Write the index entries that `stage` added to disk. A crash may lose them;
+        `indexed_height` then shows how far the index reaches.
+        """
         ...
 
     def staged_blocks(self) -> int:
-        """Return the number of blocks that wait for `flush`."""
+        """Return the number of blocks whose index entries are not yet on disk."""
         ...
 
     def indexed_height(self) -> int:
-        """Return the height up to which the index is on disk. Later blocks must be
-        staged again after a restart.
+        """Return the height up to which the transaction index is on disk. After a
+        restart, later blocks must be passed to `stage` again.
         """
         ...
 
@@ -195,33 +213,41 @@ class BlockStore(Protocol):
         ...
 
     def body(self, digest: Hash32) -> bytes | None:
-        """Return a prepared block. It is kept until its height is final."""
+        """Return a block that `put_body` stored, or None. Such a block is kept until a
+        block at its height becomes final.
+        """
         ...
 
     def put_evidence(self, evidence: Evidence) -> None:
-        """Store evidence unless it is known. This call blocks until it is durable."""
+        """Store evidence of double signing, unless it is already stored. This call
+        blocks until the evidence is durable.
+        """
         ...
 
     def evidence(self) -> Iterator[Evidence]: ...
 
 
 class SafetyLog(Protocol):
-    """The record of what this validator signed. `append` is durable on return, or the
-    node halts."""
+    """The on-disk log of the consensus messages that this validator has signed.
+
+    When `append` returns, the records are durable. If the write fails, the node stops.
+    """
 
     def load(self) -> SafetyState: ...
 
     def append(self, records: Sequence[SafetyRecord]) -> None: ...
 
     def forbid(self, height: int) -> None:
-        """Durably forbid signing at or below this height, after a restored log was
-        detected.
+        """Durably forbid signing at or below this height. This is used when the log
+        turns out to be missing messages that this validator signed.
         """
         ...
 
 
 class PoolJournal(Protocol):
-    """A store for the transactions accepted from clients, until they leave the pool.
+    """An on-disk journal that lets clients' pending transactions survive a restart. A
+    transaction stays in the journal until it leaves the pool.
+
     Only `write` may block.
     """
 
@@ -296,11 +322,11 @@ class PeerInfo:
 
 
 class Network(Protocol):
-    """The mesh of authenticated peers.
+    """The node's connections to its authenticated peers.
 
-    Sending never blocks: each peer has a bounded queue, and one that cannot keep up is
-    disconnected (and catches up by sync). Messages and changes of peers are reported to
-    the `Inbox` that the driver passes to the mesh.
+    Sending never blocks. Each peer has a bounded send queue, and a peer that cannot
+    keep up is disconnected; it later catches up through block sync. Incoming messages
+    and connection changes are reported to an `Inbox`.
     """
 
     def send(self, peer: Address, message: WireMessage) -> None:
@@ -314,19 +340,20 @@ class Network(Protocol):
     def peers(self) -> list[PeerInfo]: ...
 
     def report(self, peer: Address, reason: str) -> None:
-        """Penalize a peer. At the score limit it is disconnected and banned
-        temporarily.
+        """Add to a peer's penalty score. When the score reaches its limit, the peer is
+        disconnected and banned temporarily.
         """
         ...
 
     def admit(self, validators: Sequence[Address]) -> None:
-        """Set the current validators and candidates, who may connect."""
+        """Set the addresses that may connect as validators or validator candidates."""
         ...
 
 
 class Inbox(Protocol):
-    """The driver's callbacks for the mesh, called on the driver's loop; they never
-    block."""
+    """The callbacks through which the network layer delivers peers' messages and
+    connection changes. They are called on the event loop and never block.
+    """
 
     def on_message(self, peer: Address, message: WireMessage) -> None: ...
 

@@ -42,12 +42,15 @@ from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import MINIMUM_GAS, Dropped, DropReason, Selection
 
 ADMISSION_S, ADMITTED_PER_WAIT = 0.005, 16
-"""Even a busy machine admits ADMITTED_PER_WAIT transactions in ADMISSION_S. A missing
-transaction may be among those being admitted, so the node waits before requesting it.
+"""Even a busy machine adds ADMITTED_PER_WAIT transactions to the pool in ADMISSION_S
+seconds. These values estimate how long to wait for the queue of incoming transactions
+to drain before asking peers for a proposed block's missing transactions.
 """
 MAX_ADMISSION_WAITS = 20
 ROUNDS_BEFORE_WHOLE = 2
-"""Number of request timeouts after which the whole block is requested as well."""
+"""After waiting this number of request timeouts for a block's missing transactions, the
+node also requests the whole block.
+"""
 
 MAX_ANSWER_MS = 3_000
 """Maximum timeout of a request for a whole block."""
@@ -65,14 +68,14 @@ class _Wanted:
 
 
 class BodyFetcher:
-    """The fetcher of the bodies of blocks that other validators proposed or prepared.
+    """Fetches the transactions of blocks that other validators proposed or prepared.
 
     A proposal lists its transactions by hash. Missing ones are requested from the
-    proposer, then from other peers (`node.gossip.gossip.Fetcher`). After a delay the
-    whole block is requested too, because a block prepared before a crash may exist only
-    as a whole. Such a body is accepted only if it matches the header's transactions
-    root. Requests continue until the caller cancels them, at the round's timeout or a
-    new height.
+    proposer, then from other peers (`node.gossip.gossip.Fetcher`). After a delay, the
+    whole block is requested too: a peer that has restarted may have the block on disk
+    but no longer have its transactions in the pool. A whole block is accepted only if
+    its transactions match the header's transactions root. Requests continue until the
+    caller cancels them.
     """
 
     def __init__(self, context: Context) -> None:
@@ -88,8 +91,11 @@ class BodyFetcher:
     async def body(
         self, reference: BlockReference, proposer: Address
     ) -> tuple[BlockReference, tuple[bytes, ...]]:
-        """Wait until a block's transactions are available. Return them with the block's
-        reference, which is corrected if the whole block was fetched.
+        """Wait until a block's transactions are available. Return the block's
+        `BlockReference` (header and transaction hashes) and the raw transactions.
+
+        If the whole block had to be fetched, the returned hashes come from that block
+        and not from `reference`.
         """
         stashed = self._stashed.get(reference.digest)
         if stashed is not None:
@@ -143,7 +149,8 @@ class BodyFetcher:
                 reason = "it sent a block other than the requested one"
                 self._context.ports.network.report(peer, reason)
             await asyncio.sleep(self._context.settings.request_timeout_ms / 1000)
-            wait_ms = min(2 * wait_ms, MAX_ANSWER_MS)  # The peers may be far away.
+            # Double the request timeout, in case the peers have high latency.
+            wait_ms = min(2 * wait_ms, MAX_ANSWER_MS)
 
     def on_transactions(self, peer: Address, answer: Transactions) -> None:
         """Handle a peer's response to GetTransactions."""
@@ -159,7 +166,9 @@ class BodyFetcher:
         self._finish(done)
 
     def on_admitted(self, transactions: dict[Hash32, bytes]) -> None:
-        """Pass newly admitted transactions to the blocks that are waiting for them."""
+        """Pass transactions that just entered the pool to the pending block fetches
+        that are missing them.
+        """
         if self._wanted:
             self._hold(transactions)
             self._finish(self._fetcher.on_held(transactions))
@@ -201,7 +210,7 @@ class BodyFetcher:
         return block if await lane(lambda: body_matches(block)) else None
 
     def _stash(self, block: Block) -> None:
-        """Keep the block for the validation that follows."""
+        """Cache a fetched block, so that validating it does not fetch it again."""
         if len(self._stashed) >= MAX_STASHED:
             del self._stashed[next(iter(self._stashed))]
         self._stashed[block.digest] = block
@@ -231,13 +240,17 @@ class BodyFetcher:
         return [peer.address for peer in self._context.ports.network.peers()]
 
     def _others(self, first: Address | None) -> list[Address]:
-        """Return all peers, with the given peer first."""
+        """Return all connected peers, with the peer `first` at the front if it is
+        connected.
+        """
         peers = self._peers()
         return [p for p in peers if p == first] + [p for p in peers if p != first]
 
 
 MAX_DETAIL_CHARACTERS = 300
-"""Maximum remembered length of an error, which may quote the whole transaction."""
+"""Maximum length of the error message that is stored for a dropped transaction. The
+full message may quote the whole transaction.
+"""
 
 log = logging.getLogger(__name__)
 
@@ -255,13 +268,16 @@ def drop_refused(pool: TxPool, error: TxError) -> list[Dropped]:
 
 
 def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> int:
-    """Return the gas limit for building a block from these candidates.
+    """Return how much gas the next block may use, given its candidate transactions in
+    `waiting`.
 
-    A block above its gas target raises the base fee (EIP-1559). A backlog could thereby
-    raise the fee above its own offers, and would wait for an empty block after each
-    full one. So the target is exceeded only for transactions that can pay the higher
-    fee, and to make room for the first transaction's declared gas plus half of the
-    target.
+    A block above its gas target raises the base fee (EIP-1559). The remaining
+    transactions might not be able to pay the higher fee, and would then have to wait
+    for an empty block to lower it again. So the block may exceed the target in only two
+    cases:
+
+    - to include transactions that could also pay the higher fee;
+    - to fit the first transaction's gas limit plus half of the target.
     """
     step = max(1, base_fee // BASE_FEE_CHANGE_DENOMINATOR) if base_fee else 0
     able = [info.gas_limit for info in waiting if info.max_fee >= base_fee + step]
@@ -272,12 +288,15 @@ def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> 
 
 
 class Proposals:
-    """The handler of the effects BuildBlock, ValidateBlock and ObtainBlock.
+    """Builds, validates and fetches blocks when the consensus engine requests it
+    (BuildBlock, ValidateBlock and ObtainBlock).
 
-    Results are posted to the engine as events. The header is validated before the body
-    is fetched, and the body before it is executed. No block is executed twice. A
-    proposal's transaction list is not signed, so a list that does not match the header
-    does not invalidate the block; the real body is fetched instead.
+    Results are sent to the engine as events. A header is validated before the body is
+    fetched. No block is executed twice.
+
+    A proposal's list of transaction hashes is not signed, so a relaying peer could
+    alter it. If the list does not match the header, the block is not rejected; its real
+    transactions are fetched instead.
     """
 
     def __init__(self, context: Context, fetching: BodyFetcher) -> None:
@@ -319,10 +338,12 @@ class Proposals:
     def _select(
         self, effect: BuildBlock, env: BlockEnv
     ) -> tuple[Selection, BuildLimits]:
-        """Choose the candidates and the limits of a new block.
+        """Choose the candidate transactions for a new block, and its gas, size and time
+        limits.
 
-        Late rounds build blocks that use less gas. A transaction that only declares
-        much gas still fits, except after the last halving.
+        `effect.halvings` lowers the gas that the block may use. A transaction whose own
+        gas limit exceeds the lowered amount is still tried, because it may use much
+        less. After MAX_HALVINGS halvings, such transactions are left out.
         """
         pool, limits = self._context.pool, self._limits(effect)
         gas = env.gas_limit if effect.halvings < MAX_HALVINGS else limits.gas
@@ -342,11 +363,12 @@ class Proposals:
         limits: BuildLimits,
         built: BuiltBlock,
     ) -> BuiltBlock:
-        """Build the block again with more time if a transaction ran out of build time.
-        That transaction becomes the last one.
+        """Build the block again with a longer time limit if a transaction ran out of
+        time. The rebuilt block ends with that transaction.
 
-        The build time only decides when a block is closed. A transaction is dropped for
-        its duration only if it exceeds the time that validators give a whole block.
+        The normal time limit only decides when to stop adding transactions. A
+        transaction is dropped as too slow only if it also exceeds the longer limit,
+        which is the time that validators allow for executing a whole block.
         """
         slow = [
             at for at, error in built.refused if error.kind is ErrorKind.UNBUILDABLE
@@ -363,7 +385,9 @@ class Proposals:
 
     @property
     def _execution_ms(self) -> int:
-        """Return the time limit for executing a proposal: half of the longest round."""
+        """Return the time limit for executing a proposed block, which is half of the
+        maximum round timeout.
+        """
         consensus = self._context.consensus
         return consensus.round_timeout_ms * consensus.round_timeout_cap_factor // 2
 
@@ -426,7 +450,10 @@ class Proposals:
         )
 
     def _known_verdict(self, effect: ValidateBlock) -> BlockValidated | None:
-        """Return the verdict if it needs no execution."""
+        """Return the block's validation result if it is known without executing the
+        block: either the header is invalid, or the block was executed before. Otherwise
+        return None.
+        """
         refused = self._refusal_of_header(effect)
         if refused:
             return self._verdict(effect, *refused)
@@ -440,8 +467,8 @@ class Proposals:
         if verdict := self._known_verdict(effect):
             self._context.post(verdict)
         elif digest in self._checking:
-            # The block is already being validated. That single result must say whether
-            # a quorum has committed the block.
+            # The block is already being validated, and only one result will be sent. If
+            # a quorum has meanwhile committed the block, that result must say so.
             if effect.certified:
                 self._checking[digest] = effect
         else:
@@ -450,8 +477,8 @@ class Proposals:
                 reason = await self._fetch_and_execute(effect)
                 self._answer(self._checking[digest], reason)
             except ExecutionTimeout as error:
-                # Slow execution does not make a block invalid: other nodes may be
-                # faster.
+                # A timeout does not prove that the block is invalid, because other
+                # nodes may be faster. So the proposer is not penalized.
                 self._answer(self._checking[digest], str(error), True)
             finally:
                 del self._checking[digest]
@@ -466,8 +493,8 @@ class Proposals:
         block = Block(reference.header, raws)
         reason = await self._execute(block, reference)
         if reason and not await self._is_true_body(block):
-            # The transaction list does not match the header, so the real body is
-            # fetched.
+            # The proposal's transaction list does not match the block header, so fetch
+            # the whole block from a peer and execute that instead.
             block = await self._fetching.whole(
                 effect.height, block.digest, effect.proposer
             )
@@ -493,8 +520,9 @@ class Proposals:
             return str(error) or "its header does not match the result of executing it"
         except (ExecutorFailed, ExecutionTimeout):
             raise
-        # A hostile block may raise any exception: this node does not vote for it. If a
-        # quorum commits it anyway, this node halts.
+        # A malicious block may make the executor raise any exception. Treat the block
+        # as invalid, so that this node does not vote for it. If a quorum commits the
+        # block anyway, this node stops.
         except Exception as error:
             log.error("the executor crashed on a block", exc_info=error)
             return f"executing it failed: {error!r}"
@@ -502,8 +530,10 @@ class Proposals:
         return ""
 
     async def _executed(self, block: bytes, digest: Hash32, gas: float) -> Executed:
-        """Execute a block. Unless a quorum has committed it, the time is limited, so
-        that a hostile proposer cannot tie up the executor. Raises ExecutionTimeout.
+        """Execute a block. Raises ExecutionTimeout.
+
+        Execution has a time limit, so that a malicious proposer cannot keep the
+        executor busy. The limit does not apply to a block that a quorum has committed.
         """
         executor, lane = self._context.ports.executor, self._context.executor_lane
         if not self._checking[digest].certified:
@@ -520,8 +550,9 @@ class Proposals:
         return await lane(lambda: body_matches(block))
 
     def _refusal_of_header(self, effect: ValidateBlock) -> tuple[str, bool] | None:
-        """Return None if the header is valid. Otherwise return the reason, and whether
-        only the local clock rejects the header.
+        """Return None if the block's header is valid. Otherwise return the reason, and
+        a flag that is True if the only problem is the timestamp as judged by the local
+        clock.
         """
         rules = self._context.rules
         header, parent = effect.block.header, self._context.head.header

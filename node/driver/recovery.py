@@ -23,13 +23,13 @@ REPORT_EVERY = 1_000
 async def recover(
     genesis: Genesis, store: BlockStore, executor: Executor, lanes: Lanes
 ) -> FinalBlock:
-    """Make the executor's state match the block log, and return the head to
-    continue from. Raises StorageFailed.
+    """Bring the executor's state up to date with the stored blocks, and return the
+    newest block. Raises StorageFailed.
 
-    The block log is authoritative. If the executor is behind (a crash lost its last
-    commits), the missing blocks are executed again. If it is ahead, or on another
-    block, one of the two was replaced or restored, and the node refuses to start.
-    Lost parts of the transaction index are rebuilt.
+    The stored blocks are authoritative. If the state is behind them (a crash lost its
+    last commits), the missing blocks are executed again. If the state is ahead of them
+    or belongs to a different block, then the state or the block store was replaced, and
+    the node refuses to start. Lost parts of the transaction index are rebuilt.
     """
     head = _head(genesis, store)
     height, digest = executor.head
@@ -53,7 +53,9 @@ async def recover(
 
 
 def check_replayable(store: BlockStore, height: int) -> None:
-    """Raise StorageFailed if the blocks after a state of this height are pruned."""
+    """Raise StorageFailed if a state at `height` cannot be brought up to date, because
+    the blocks that follow that height have been pruned.
+    """
     if height + 1 < store.oldest:
         raise StorageFailed(
             f"the state is at block {height} and cannot be rebuilt, because the blocks "

@@ -1,13 +1,15 @@
-"""Detects a restored or cloned safety log by asking peers for this node's signatures.
+"""Detects when a validator's safety log (its on-disk list of signed messages) is an old
+or duplicated copy.
 
-Every node keeps the newest messages of each validator. At startup a validator asks its
-peers for its own messages, and joins consensus only once it and the peers that answered
-form a quorum. It then repeats the request periodically. If it has too few links, its
-peers ask further validators on its behalf (`SignatureCollector`).
+Every node keeps the newest messages of each validator. At startup, a validator asks its
+peers for the messages that it signed itself. It joins consensus only once it and the
+peers that answered form a quorum, and it then repeats the request periodically. If it
+has too few connections, its peers ask further validators on its behalf
+(`SignatureCollector`).
 
-A signature that is missing from the log was made by a copy of the node, or before an
-older log was restored. The validator is then durably forbidden to sign up to the height
-after the highest such signature.
+A message that is missing from the log was signed by a copy of the node, or before an
+older log was restored. The validator is then durably forbidden to sign, up to and
+including the height after that of the newest such message.
 """
 
 import asyncio
@@ -40,11 +42,13 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_OBSERVED_VALIDATORS = 128
 KEPT_HEIGHTS = 16
 COLLECT_EVERY_MS = 1_000
-"""Interval at which peers are asked to collect signatures while too few have answered.
+"""Interval at which a starting validator asks its peers to query other validators for
+its earlier signatures. It does so until a quorum has answered.
 """
 MAX_FOUND = 64
-"""Maximum number of cached messages that were found in the log. Every peer sends the
-same ones, so the cache saves verifying them again.
+"""Maximum size of the cache of this node's own messages that peers returned and that
+passed the check against the local log. Every peer returns the same messages, so the
+cache avoids verifying them again.
 """
 
 LONG = (ProposalMessage, RoundChangeMessage)
@@ -59,7 +63,9 @@ class ObservedSignatures:
         self._messages: dict[Address, dict[Key, Message]] = {}
 
     def note(self, message: Message) -> None:
-        """Record a validator's message, replacing those of lower heights."""
+        """Store a validator's message, and discard that validator's messages from lower
+        heights.
+        """
         author, payload = message.signed.author, message.signed.payload
         key = payload.height, payload.round, int(payload.code)
         held = self._messages.get(author)
@@ -85,7 +91,9 @@ class ObservedSignatures:
 
 
 class OwnSignatures:
-    """The check for signatures of this node that its safety log lacks."""
+    """Asks peers which messages were signed with this node's key, and forbids signing
+    if any of them is missing from the node's own log of signed messages.
+    """
 
     def __init__(
         self,
@@ -93,7 +101,9 @@ class OwnSignatures:
         on_enough: Callable[[], None],
         collect: Callable[[], Awaitable[CollectedSignatures]] | None = None,
     ) -> None:
-        """`collect` also reaches the validators that are not connected to this node."""
+        """`on_enough` is called once a quorum has answered. `collect` queries, through
+        this node's peers, the validators that are not directly connected to this node.
+        """
         self._context = context
         self._on_enough = on_enough
         self._collect = collect
@@ -108,8 +118,8 @@ class OwnSignatures:
 
     @property
     def is_confirmed(self) -> bool:
-        """Return whether enough validators have answered to form a quorum with this
-        node.
+        """Return whether enough validators have reported this node's earlier signatures
+        to form a quorum together with this node. Always True for a non-validator.
         """
         validators = self._context.head.validators
         own = self._context.ports.signer.address
@@ -119,7 +129,9 @@ class OwnSignatures:
         return answered + 1 >= validators.quorum
 
     def start(self) -> None:
-        """Load the safety log, and ask all peers for this node's signatures."""
+        """Load the local log of signed messages, and ask all peers which messages
+        signed by this node they have seen.
+        """
         state = self._context.ports.safety.load()
         self._sign_above = state.sign_above
         self.note(state.records)
@@ -138,7 +150,7 @@ class OwnSignatures:
                 del self._known[first]
 
     def on_connected(self, peer: Address) -> None:
-        """Ask a new peer for this node's signatures."""
+        """Ask a newly connected peer which messages signed by this node it has seen."""
         if self._context.ports.safety.load().can_sign:
             self._ask(peer)
 
@@ -147,7 +159,9 @@ class OwnSignatures:
         self._asked.pop(peer, None)
 
     def on_signatures(self, peer: Address, answer: Signatures) -> None:
-        """Check the signatures of this node that a peer has returned."""
+        """Compare the messages that a peer returned, which were signed with this node's
+        key, with the local log of signed messages.
+        """
         if self._asked.get(peer) != answer.request_id:
             # The response was not requested, or a newer request has replaced it.
             return
@@ -161,8 +175,8 @@ class OwnSignatures:
             self._on_enough()
 
     def _check(self, peer: Address, messages: Sequence[bytes]) -> bool:
-        """Forbid signing if the log lacks one of the messages. Return False if a
-        message is invalid.
+        """Forbid signing if one of `messages` has this node's signature but is missing
+        from the local log of signed messages. Return False if a message is malformed.
         """
         context = self._context
         heights = []
@@ -195,13 +209,15 @@ class OwnSignatures:
         key = _key_of(message)
         oldest = min(self._known)[0] if self._known else 0
         if key[0] < oldest:
-            return False  # The message is too old to be in the log.
+            # The message is older than the log entries kept here, so it cannot be
+            # checked.
+            return False
         return key not in self._known or self._known[key] != _digest_of(message)
 
     def _forbid(self, height: int) -> None:
         if height <= self._sign_above:
-            # This height is already forbidden, or precedes the replacement of a lost
-            # log.
+            # Signing up to this height is already forbidden, either by an earlier check
+            # or when a lost log was replaced.
             return
         self._context.foreign_signature_ms = self._context.now_ms
         self._sign_above = height
@@ -250,8 +266,8 @@ class OwnSignatures:
 
 
 def _bare(message: Message) -> Message:
-    """Return a message with only the fields needed for decoding, since a PROPOSAL can
-    be a megabyte large.
+    """Return a copy of the message without its transaction hashes and justification.
+    The signature can still be verified, and a full PROPOSAL can take a megabyte.
     """
     if isinstance(message, ProposalMessage):
         return ProposalMessage(message.signed, BlockReference(message.block.header, ()))
@@ -273,22 +289,28 @@ def _digest_of(message: Message) -> Hash32 | None:
 
 
 WAIT_MS = 4_000
-"""Time budget for collecting this node's signatures. The first hop gets half of it."""
+"""Time budget for collecting this node's earlier signatures through its peers. Requests
+to direct peers get half of the budget, and each further hop halves it again.
+"""
 MIN_WAIT_MS = 50
-"""Remaining time below which a request is not forwarded to further peers."""
+"""A request to collect signatures is not forwarded to further peers if they would have
+less than this time to answer.
+"""
 
 
 class SignatureCollector:
-    """The collection of a validator's signatures from peers that are not connected to
-    it.
+    """Collects a validator's earlier signatures from validators that are not directly
+    connected to it.
 
     A starting validator needs answers from a quorum (`OwnSignatures`), but may have
-    fewer links. So each peer that is asked to collect also asks those of its own peers
-    that were not asked yet, and answers for all of them. Each hop waits half as long as
-    the previous one, so a silent node costs only its own answer.
+    fewer connections than that. So each peer that it asks also asks those of its own
+    peers that were not asked yet, and answers for all of them. Each hop waits half as
+    long as the previous one. An unresponsive node therefore does not make the earlier
+    hops time out.
 
-    The answers are not signed, so a peer could invent some. That matters only if the
-    asking validator has also lost signatures, which makes two faulty validators.
+    The answers are not signed, so a Byzantine peer could invent some. That does harm
+    only if the asking validator's own log is also incomplete, so it takes two faulty
+    validators.
     """
 
     def __init__(self, context: Context, observed: ObservedSignatures) -> None:
@@ -301,8 +323,9 @@ class SignatureCollector:
         self._serving: dict[Address, None] = {}
 
     def on_question(self, peer: Address, question: CollectSignatures) -> None:
-        """Serve a request to collect signatures. Each validator may have one open
-        request, and further ones are ignored.
+        """Serve a peer's request to collect a validator's signatures. Only validators
+        may ask, and a request is ignored while the same peer's previous one is still
+        being served.
         """
         validators = self._context.head.validators
         if peer in validators and peer not in self._serving:
@@ -319,8 +342,9 @@ class SignatureCollector:
     async def _collect(
         self, validator: Address, asked: tuple[Address, ...], wait_ms: int
     ) -> list[Address]:
-        """Ask the connected validators that were not asked yet, and store the messages
-        that they return. Return the validators that answered.
+        """Request the latest messages signed by `validator` from each connected
+        validator that is not in `asked`, and store them. Return the validators that
+        answered.
         """
         network, validators = self._context.ports.network, self._context.head.validators
         connected = [peer.address for peer in network.peers()]
@@ -377,26 +401,29 @@ class SignatureCollector:
 
 
 EXIT_DELAY_INTERVALS = 2
-"""Number of status intervals to wait before stopping, so that the other validators
-learn of this node's lost log too.
+"""Number of status message intervals to wait before this node stops because too many
+validators have lost their logs of signed messages. The delay lets the other validators
+learn that this node has lost its log too.
 """
 
 
 class TooManyLost(RefusedForSafety):
-    """More than f validators have lost their safety logs. They sign nothing until their
-    operators run `chandlery recover`.
+    """More validators have lost their safety logs (their on-disk lists of signed
+    messages) than QBFT tolerates. They sign nothing until their operators run
+    `chandlery recover`.
     """
 
 
 class LostLogs:
-    """The check that stops the node if too many validators have lost their safety logs.
+    """Stops this node if too many validators, including itself, have lost their safety
+    logs (their on-disk lists of signed messages).
 
-    A validator without its safety log follows the chain but does not sign, and says so
-    in its Status. Up to f such validators count as failed nodes. With more than f, no
-    protocol is both safe and live: nobody knows what they signed, and there is no
-    quorum without them. The affected nodes then exit with code 3, and each needs
-    `chandlery recover` to sign again. A node that has its log keeps running, whatever
-    others report.
+    A validator without its log follows the chain but does not sign, and says so in its
+    Status message. QBFT tolerates up to f such validators, like any other failed nodes.
+    With more than f, the remaining validators cannot form a quorum. Signing again is
+    unsafe too, because nobody knows what was signed before. The affected nodes then
+    exit with code 3, and each needs `chandlery recover` to sign again. A node that has
+    its log keeps running, whatever others report.
     """
 
     def __init__(self, context: Context, refuse: Callable[[Exception], None]) -> None:
@@ -407,11 +434,15 @@ class LostLogs:
         self._is_waiting = False
 
     def start(self) -> None:
-        """Check immediately, because one lost log is too many in a small set."""
+        """Run the check at startup, before any peer has reported. With fewer than four
+        validators, this node's own lost log is already one too many.
+        """
         self._look()
 
     def on_status(self, peer: Address, status: Status) -> None:
-        """Record whether a peer has its safety log, replacing its earlier report."""
+        """Record from a peer's status message whether the peer still has its log of
+        signed messages.
+        """
         if status.has_log:
             self._lost.pop(peer, None)
         elif peer in self._context.head.validators:
@@ -421,13 +452,13 @@ class LostLogs:
 
     @property
     def lost(self) -> tuple[Address, ...]:
-        """Return the validators that report a lost safety log."""
+        """Return the validators that have lost their log of signed messages."""
         validators = self._context.head.validators
         return tuple(peer for peer in self._lost if peer in validators)
 
     def _count(self) -> int:
-        """Count the validators without a log. Return 0 if this node has its log or is
-        not a validator.
+        """Count the validators that have lost their log of signed messages, including
+        this node. Return 0 if this node still has its log or is not a validator.
         """
         context = self._context
         own, validators = context.ports.signer.address, context.head.validators

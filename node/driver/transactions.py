@@ -23,31 +23,33 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.queues import Admission, Dropped, DropReason, Refusal
 
-if TYPE_CHECKING:  # The dev chain imports this module but runs no consensus.
+# These imports are for type checking only. The single-node development chain imports
+# this module, and does not need the consensus code.
+if TYPE_CHECKING:
     from chandlery.node.driver.context import Context
     from chandlery.node.driver.pacing import Pacing
     from chandlery.node.driver.proposals import BodyFetcher
 
 AFTER_COMMIT_MS = 1_000
-"""Maximum time after a commit for which the status waits to be sent together with a
-vote.
+"""Maximum delay between committing a block and sending validators a status message
+about it. The message is delayed in the hope of sending it together with the next vote.
 """
 STATUS_MIN_INTERVAL_MS = 250
 """Minimum interval between status messages that are sent together with votes."""
 OVERDUE_MS = 10_000
-"""Age at which a pending local transaction is offered to peers again, and the interval
-of repetition. The peers may have refused or dropped it.
+"""A transaction from this node's own clients is sent to peers again once it has been
+pending for this long, and then repeatedly at this interval. The peers may have refused
+or dropped it the first time.
 """
 
 
 class GossipRunner:
-    """The runner of transaction gossip, which also sends this node's status to its
-    peers.
+    """Sends pending transactions and this node's status (its chain head) to its peers.
 
-    The status is sent periodically and after commits. Followers get it immediately,
-    because it is how they learn of a block. Validators need it only if they have fallen
-    behind, and a separate message would wake them all. So they get it together with the
-    next vote, or after AFTER_COMMIT_MS.
+    The status is sent periodically and after each commit. Non-validators get it
+    immediately, because that is how they learn of a new block. Validators need it only
+    if they have fallen behind, and a separate message would cost each of them a wakeup.
+    So validators get the status together with the next vote, or after AFTER_COMMIT_MS.
     """
 
     def __init__(self, context: "Context", gossip: Gossip) -> None:
@@ -76,7 +78,9 @@ class GossipRunner:
         self._announce_at(now_ms + self._context.settings.status_interval_ms)
 
     def on_head(self) -> None:
-        """Announce a new block to followers now, and to validators soon."""
+        """Announce a new block: immediately to non-validators, and within
+        AFTER_COMMIT_MS to validators.
+        """
         network, validators = self._context.ports.network, self._context.head.validators
         followers = [p.address for p in network.peers() if p.address not in validators]
         if followers:
@@ -89,7 +93,9 @@ class GossipRunner:
             self._announce_at(soon_ms)
 
     def on_vote(self) -> None:
-        """Send the status together with an outgoing vote, if a status is due."""
+        """Send this node's status message together with an outgoing vote, if a new
+        block has not been announced yet and the last status is old enough.
+        """
         if self._has_news and self._context.now_ms >= self._news_from_ms:
             self.announce()
 
@@ -98,7 +104,9 @@ class GossipRunner:
         self._status_alarm.set(due_ms)
 
     def on_connected(self, peer: Address) -> None:
-        """Send a new peer the status, and queue the pending transactions for it."""
+        """Send this node's status to a newly connected peer, and queue the pool's
+        pending transactions for sending to that peer.
+        """
         self._context.ports.network.send(peer, self.status)
         self.gossip.on_connected(peer, self._context.now_ms)
         self._set_alarm()
@@ -108,22 +116,26 @@ class GossipRunner:
         self.gossip.on_disconnected(peer)
 
     def on_status(self, peer: Address, theirs: Status) -> None:
-        """Resend transactions if the peer's pool is much smaller, or if some are
-        overdue.
+        """Handle a peer's status message. Resend pending transactions if the peer's
+        pool is much smaller than this node's, or if they have been pending for
+        OVERDUE_MS.
         """
         context, now_ms = self._context, self._context.now_ms
         if self.gossip.on_status(peer, theirs, context.height, now_ms):
             self._set_alarm()
         elif now_ms >= self._overdue_at_ms:
             self._overdue_at_ms = now_ms + OVERDUE_MS
-            # A follower that serves other followers is their only path to the
-            # validators.
+            # A non-validator with inbound peers may be their only path to the
+            # validators. So it resends their transactions too, and not only those of
+            # its own clients.
             is_relay = bool(self.gossip.routes) and not context.is_validator
             since_ms, base_fee = now_ms - OVERDUE_MS, context.next_base_fee
             self.send_again(context.pool.overdue(since_ms, base_fee, not is_relay))
 
     def send_again(self, hashes: Iterable[Hash32]) -> None:
-        """Offer pending transactions to all peers, which may have dropped them."""
+        """Send these pending transactions to all peers again, in case the peers have
+        dropped them.
+        """
         self.gossip.send_again(hashes)
         self._set_alarm()
 
@@ -165,8 +177,9 @@ faster than a thread switch.
 """
 MAX_CHECKED_WHEN_FULL = 256
 MAX_JUNK = 16
-"""Number of malformed transactions in one batch above which the peer is reported. A few
-are tolerated, in case the two executors decode them differently.
+"""A peer is penalized if one batch from it contains more than this number of malformed
+transactions. A few are tolerated, because the peer may run a different executor
+implementation that decodes them differently.
 """
 JUNK = (ErrorKind.MALFORMED, ErrorKind.BAD_SIGNATURE, ErrorKind.WRONG_CHAIN)
 
@@ -176,7 +189,9 @@ Accounts = dict[Address, tuple[int, int]]
 
 
 Answer = Hash32 | TxError
-"""A transaction's hash if the pool has admitted it, or else the refusal."""
+"""The result of submitting a transaction: its hash if the pool accepted it, or else the
+error.
+"""
 
 
 @dataclass(slots=True)
@@ -188,18 +203,19 @@ class _Waiting:
 
 
 class TransactionIntake:
-    """The queue that admits transactions to the pool, recovering their senders in
-    batches.
+    """The queue of incoming transactions. It recovers their senders in batches and adds
+    them to the pool.
 
     The transactions that arrive in one iteration of the event loop form a batch. A
-    large batch is processed on a thread, while new arrivals form the next one. Clients
-    get an answer for each transaction; peers get none. When the queue is full, clients
-    get an error and peers' batches are dropped, which gossip repairs later.
+    large batch is processed on a thread, while new arrivals form the next batch.
+    Clients get a result for each transaction; peers get none. When the queue is full,
+    clients get an error. Peers' transactions are dropped then, and the peers resend
+    them later.
 
     While the pool is full, only MAX_CHECKED_WHEN_FULL client transactions are processed
-    per block. Transactions with a higher tip can still enter, but recovering thousands
-    of senders in vain does not slow down block production. Peers that send many
-    malformed transactions are reported, since honest peers never forward them.
+    per block. This lets transactions with a higher tip enter, without spending CPU time
+    on thousands that would be refused. Peers that send many malformed transactions are
+    penalized, because honest peers never forward those.
     """
 
     def __init__(
@@ -216,19 +232,21 @@ class TransactionIntake:
         self._waiting: deque[_Waiting] = deque()
         self._admitting: list[_Waiting] = []
         self._count = self._bytes = 0
-        # The height, and the number of transactions processed at it while the pool was
-        # full.
+        # A pair of (block height, number of client transactions submitted while the
+        # pool was full and the chain was at that height).
         self._looked_at = (-1, 0)
         self._is_running = False
 
     async def submit(
         self, raws: Sequence[bytes], gas_cap: int | None = None
     ) -> list[Answer]:
-        """Admit a client's transactions and return one answer for each, in order.
+        """Add a client's transactions to the pool. Return a hash or an error for each
+        transaction, in order.
 
-        Admitted transactions are in the journal on return. One that declares more gas
-        than `gas_cap` gets `Refusal.GAS_CAP`; the caller may check how much it really
-        uses and submit it again without a cap.
+        Accepted transactions have been written to the on-disk journal when this
+        returns. A transaction whose gas limit exceeds `gas_cap` is refused with
+        `Refusal.GAS_CAP`. The caller may then measure how much gas it really uses, and
+        submit it again without a cap.
         """
         if not self._has_room(raws) or self._is_overrun(len(raws)):
             waiting = self._count + len(self._context.pool)
@@ -255,8 +273,9 @@ class TransactionIntake:
         return looked_at >= MAX_CHECKED_WHEN_FULL
 
     async def restore(self, raws: Sequence[bytes]) -> None:
-        """Admit the transactions that were accepted before a restart. Those that are
-        refused now are recorded as dropped and removed from the journal.
+        """Put the transactions that were pending before a restart back into the pool.
+        Any that the pool now refuses are recorded as dropped and removed from the
+        on-disk journal.
         """
         restored = 0
         for first in range(0, len(raws), MAX_BATCH):
@@ -322,7 +341,8 @@ class TransactionIntake:
     async def _admit(self, batch: list[_Waiting]) -> None:
         context = self._context
         executor, digest = context.ports.executor, context.head.header.digest
-        # The transactions of all clients are admitted and gossiped together.
+        # Put the clients' transactions first, so that they can be added to the pool and
+        # sent to peers in a single call.
         clients = [waiting for waiting in batch if waiting.answer is not None]
         peers = [waiting for waiting in batch if waiting.answer is None]
         batch = clients + peers
@@ -337,8 +357,9 @@ class TransactionIntake:
         else:
             infos, accounts = await context.ports.lanes.admission(work)
         while digest != context.head.header.digest:
-            # A block was committed meanwhile. With an outdated nonce, a transaction
-            # could wait forever.
+            # A block was committed while the senders' accounts were being read, so read
+            # them again. With an outdated account nonce, the pool could hold a
+            # transaction forever, waiting for a predecessor that is already in a block.
             digest = context.head.header.digest
             accounts = await context.ports.lanes.admission(
                 partial(_accounts_at, executor, digest, infos)
@@ -363,7 +384,12 @@ class TransactionIntake:
                 waiting.answer.set_result(own)
 
     def _capped(self, info: TxInfo | TxError, cap: int | None) -> TxInfo | TxError:
-        """Refuse a transaction above the cap, unless the pool has its own refusal."""
+        """Return a GAS_CAP error if the transaction's gas limit exceeds `cap`;
+        otherwise return `info` unchanged.
+
+        A transaction that the pool will refuse anyway (as a duplicate, or as above the
+        pool's own gas limit) is passed on, so that the client gets that error instead.
+        """
         if cap is None or isinstance(info, TxError) or info.gas_limit <= cap:
             return info
         pool = self._context.pool
@@ -393,7 +419,9 @@ class TransactionIntake:
         for answer, raw in zip(answers, raws, strict=True):
             if not isinstance(answer, TxError):
                 new[answer] = raw
-            elif answer.kind is not Refusal.GAS_CAP:  # That refusal is not final yet.
+            # GAS_CAP errors are not counted as refusals, because the caller may submit
+            # the transaction again without a cap.
+            elif answer.kind is not Refusal.GAS_CAP:
                 context.measures.pool_refused[str(answer.kind)] += 1
                 if origin is None and answer.kind is Refusal.ALREADY_KNOWN:
                     self._spreading.send_again([answer.hash])
@@ -403,8 +431,8 @@ class TransactionIntake:
             context.admitted.publish_soon(tuple(new))
             if origin is None:
                 context.ports.journal.add(new)
-        # Drops are published after the admissions, because a transaction may have been
-        # admitted and replaced in the same call.
+        # Publish the dropped transactions after the accepted ones, because one
+        # transaction may have been accepted and then replaced within this call.
         context.note_dropped(result.dropped)
         return answers
 
@@ -421,8 +449,10 @@ class TransactionIntake:
 def answers_of(
     infos: Sequence[TxInfo | TxError], admissions: Sequence[Admission]
 ) -> list[Answer]:
-    """Merge the results of sender recovery and of admission into one answer per
-    transaction. `admissions` covers only the recovered transactions.
+    """Return a hash or an error for each transaction in a batch.
+
+    `infos` holds the result of sender recovery for every transaction. `admissions`
+    holds the pool's decisions, only for the transactions whose sender was recovered.
     """
     said = iter(admissions)
     answers: list[Answer] = []
@@ -443,8 +473,9 @@ def _refuse_all(raws: Sequence[bytes], message: str) -> list[Answer]:
 def _accounts_at(
     executor: Executor, digest: Hash32, infos: Sequence[TxInfo | TxError]
 ) -> Accounts:
-    """Return each sender's (nonce, balance) after a block. Return nothing if that state
-    is pruned; the caller then asks again at the newer head.
+    """Return each sender's (nonce, balance) after the block `digest`. If that block's
+    state has been pruned, return an empty dict; the caller then retries with a newer
+    block.
     """
     senders = list(dict.fromkeys(i.sender for i in infos if isinstance(i, TxInfo)))
     try:
@@ -455,8 +486,9 @@ def _accounts_at(
 
 
 def _recover(executor: Executor, raws: Sequence[bytes]) -> list[TxInfo | TxError]:
-    """Recover all senders in one call. If that raises, recover them one by one, and
-    refuse the transactions that cause the exception.
+    """Recover the senders of all transactions in one executor call. If that call raises
+    an exception, retry the transactions one by one, and return an error for each one
+    that raises.
     """
     try:
         return executor.recover(raws)
