@@ -65,13 +65,13 @@ def verify(
     validators: ValidatorSet,
     checks: Checks,
 ) -> CertifiedBlock:
-    """Verify the block that follows `parent`, before it is executed. Raises
-    BlockRefused.
+    """Verify the header and commit certificate of the block that follows `parent`.
+    Raises BlockRefused.
 
-    The certificate proves the header, because a quorum of that height's validators
-    signed its hash. The body is tied to the header only by the transactions root, which
-    execution checks. If execution fails, `body_matches` shows whether the peer sent a
-    forged body or this node has diverged.
+    The certificate proves that the header is genuine, because a quorum of that height's
+    validators signed its hash. The transactions are not checked here; executing the
+    block checks them against the header. If execution fails, `body_matches` shows
+    whether the peer sent the wrong transactions or this node's state is wrong.
     """
     try:
         block = Block.decode(raw_block)
@@ -106,18 +106,21 @@ class SyncLimits:
     """The timeouts of block sync, in milliseconds."""
 
     grace_ms: int = 300
-    """Time for which a peer may be ahead before its blocks are requested. In normal
-    operation some node always commits first.
+    """Time for which a peer may be ahead of this node before this node requests the
+    missing blocks. A short lead is normal, because nodes never commit a block at
+    exactly the same moment.
     """
     timeout_ms: int = 3_000
     """Timeout of a block request."""
     backoff_ms: int = 1_000
-    """Initial backoff after a peer has failed; it doubles with each further failure."""
+    """Time for which a peer is not asked for blocks after it has failed a request. The
+    time doubles with each further failure.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """An effect: send a block request to a peer."""
+    """An instruction to the caller: send a block request to a peer."""
 
     peer: Address
     request: GetBlocks
@@ -125,14 +128,18 @@ class Ask:
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """An effect: commit a block, then call `on_head` or `on_apply_failed`."""
+    """An instruction to the caller: commit a block, and then call `on_head` on success
+    or `on_apply_failed` on failure.
+    """
 
     certified: CertifiedBlock
 
 
 @dataclass(frozen=True, slots=True)
 class Blame:
-    """An effect: report a peer that sent invalid data or did not respond."""
+    """An instruction to the caller: penalize a peer that sent invalid data or did not
+    respond.
+    """
 
     peer: Address
     reason: str
@@ -164,8 +171,8 @@ class _Buffered:
 
 @dataclass(slots=True)
 class CatchUp:
-    """The sync state machine. It continues from `head`, whose successor `validators`
-    sign.
+    """The block sync state machine. `head` is the header of this node's newest block,
+    and `validators` is the set that must have signed the next block.
     """
 
     head: Header
@@ -201,7 +208,9 @@ class CatchUp:
         return any([peer.request for peer in self._peers.values()])
 
     def deadline_ms(self) -> int | None:
-        """Return when `on_tick` must be called next, or None without timeouts."""
+        """Return the time at which `on_tick` must be called next, or None if no timeout
+        is pending.
+        """
         requests = [peer.deadline_ms for peer in self._peers.values() if peer.request]
         waits: list[int] = []
         if self.is_behind:
@@ -210,13 +219,17 @@ class CatchUp:
             waits += [
                 peer.rests_until_ms for peer in self._peers.values() if not peer.request
             ]
-        # Expired waits were already handled by the last event. Expired requests are
-        # handled only by `on_tick`, so their deadlines are kept.
+        # Drop the grace period and backoff deadlines that have passed, because the last
+        # event already acted on them. Request deadlines are kept even if they have
+        # passed, because only `on_tick` handles them.
         waits = [wait for wait in waits if wait > self._now_ms]
         return min([*requests, *waits], default=None)
 
     def concerns(self, peer: Address, height: int) -> bool:
-        """Return whether a status matters: the peer is new, or is or was ahead."""
+        """Return whether a peer's reported `height` needs to be passed to `on_status`.
+        That is the case if the peer is new, or if its new or previous height is above
+        this node's.
+        """
         known = self._peers.get(peer)
         return known is None or max(height, known.height) > self.head.number
 
@@ -232,8 +245,8 @@ class CatchUp:
         return self._continue(at_ms)
 
     def on_disconnected(self, peer: Address, at_ms: int) -> list[SyncEffect]:
-        """Move a disconnected peer's request to other peers. Blocks that it sent are
-        kept.
+        """Forget a disconnected peer, and send its unanswered request to another peer.
+        Blocks that the peer has already delivered are kept.
         """
         self._peers.pop(peer, None)
         return self._continue(at_ms)
@@ -246,8 +259,8 @@ class CatchUp:
             return []
         known.request = None
         if not answer.blocks:
-            # The peer may be honest: its claimed height can be ahead of its block
-            # store.
+            # An empty response counts as a failed request. The peer is not necessarily
+            # malicious: it may have announced a block before storing it.
             blame = self._fail(
                 peer, "it sent none of the blocks that it claims to have", at_ms
             )
@@ -268,7 +281,9 @@ class CatchUp:
         return self._continue(at_ms)
 
     def on_apply_failed(self, reason: str, at_ms: int) -> list[SyncEffect]:
-        """Blame the peer that sent a body which does not match its header."""
+        """Handle a downloaded block whose transactions do not match its header.
+        Penalize the peer that sent the block, and request the block again.
+        """
         liar, self._applying = self._applying, None
         effects = self._distrust(liar.peer, reason, at_ms) if liar else []
         return [*effects, *self._continue(at_ms)]
@@ -372,7 +387,9 @@ class CatchUp:
             self._buffer[height] = buffered
 
     def _distrust(self, peer: Address, reason: str, at_ms: int) -> list[SyncEffect]:
-        """Blame a peer that sent invalid data, and discard its buffered blocks."""
+        """Penalize a peer that sent invalid data, and discard the buffered blocks that
+        came from that peer.
+        """
         self._buffer = {h: b for h, b in self._buffer.items() if b.peer != peer}
         return self._fail(peer, reason, at_ms)
 

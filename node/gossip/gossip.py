@@ -46,16 +46,21 @@ MAX_WANTS = 16
 """Maximum number of blocks whose missing transactions are requested concurrently."""
 
 MAX_RELAY_PENDING = 32_768
-"""Maximum number of peers' transactions queued for relaying; the oldest are dropped."""
+"""Maximum number of transactions from peers that are queued to be relayed to other
+peers. Beyond it, the oldest are dropped from the queue.
+"""
 
 MAX_BACKLOG = 4_096
-"""Maximum number of transactions in one peer's repair queue."""
+"""Maximum number of transactions queued for one peer that may have missed them."""
 
 MAX_LATE = 8
-"""Maximum number of unanswered requests per block whose late responses are accepted."""
+"""Maximum number of unanswered transaction requests that are remembered per block. A
+late response to a remembered request is still accepted.
+"""
 
 REPAIR_STEP = 16
-"""Number of transactions that repair takes from a queue between checks of its limits.
+"""When sending a peer the transactions that it has missed, the byte limit is checked
+once per this number of transactions.
 """
 
 
@@ -64,37 +69,53 @@ class GossipLimits:
     """The timeouts, rate limits and memory limits of gossip."""
 
     flush_ms: int = 3
-    """Maximum time for which a local transaction waits for its batch to fill."""
+    """Maximum time for which a transaction from this node's own clients is held back,
+    so that it can be sent to peers in a batch with others.
+    """
     flush_count: int = 256
-    """Batch size at which local transactions are sent immediately."""
+    """Number of unsent transactions from this node's own clients at which the batch is
+    sent to peers without further waiting.
+    """
     relay_after_ms: int = 2_000
-    """Time after which a peer's transaction is relayed if it is still pending."""
+    """Time after which a transaction received from a peer is relayed to other peers, if
+    it is still pending.
+    """
     busy_count: int = 2_048
-    """Pool size above which peers' transactions are not relayed."""
+    """Pool size above which transactions received from peers are not relayed. In a pool
+    that large, transactions are pending because of load, not because a peer missed
+    them.
+    """
     repair_interval_ms: int = 250
     repair_count: int = 256
-    """Maximum number of transactions that repair sends to one peer per interval."""
+    """Maximum number of missed transactions that are sent to one peer per
+    `repair_interval_ms`.
+    """
     repair_bytes: int = 1_000_000
-    """Maximum bytes that repair sends to one peer per interval. It may be exceeded by
-    up to REPAIR_STEP transactions.
+    """Maximum total size of the missed transactions that are sent to one peer per
+    `repair_interval_ms`. The limit may be exceeded by up to REPAIR_STEP transactions.
     """
     refill_after_ms: int = 5_000
-    """Time for which a peer's pool must be much smaller before transactions are resent.
+    """Time for which a peer's pool must stay less than half the size of this node's
+    before recent transactions are sent to that peer again.
     """
     seen_count: int = 32_768
     seen_bytes: int = 16_000_000
-    """`seen_count` and `seen_bytes` limit each of the two generations of `Seen`."""
+    """`seen_count` and `seen_bytes` limit the cache of recently seen transactions
+    (`Seen`), by count and by total size. The cache has two generations, and the limits
+    apply to each.
+    """
     request_timeout_ms: int = 300
     """Timeout of a transaction request, after which another peer is asked."""
 
 
 class Seen:
-    """A record of which peers have which recent transactions, as one bit mask each.
+    """A cache of recent transactions that records which peers have each of them, as a
+    bit mask with one bit per peer.
 
-    The keys are the raw transactions. They cost no extra memory while the pool holds
-    the same objects, and duplicates are detected without computing a Keccak hash.
-    Memory is bounded by two generations: when the newer one is full, the older one is
-    dropped.
+    The keys are the raw transactions rather than their hashes. This detects duplicates
+    without computing a Keccak hash, and costs no extra memory while the pool holds the
+    same bytes objects. To bound memory, the cache has two generations: when the newer
+    one is full, the older one is dropped.
     """
 
     def __init__(self, count: int, max_bytes: int) -> None:
@@ -108,11 +129,13 @@ class Seen:
         return len(self._young) + len(self._old)
 
     def mask(self, raw: bytes) -> int:
-        """Return the bits of the peers that are known to have a transaction, or 0."""
+        """Return the bit mask of the peers that are known to have this transaction, or
+        0 if there are none.
+        """
         return self._young.get(raw) or self._old.get(raw, 0)
 
     def mark(self, raws: Iterable[bytes], bits: int) -> None:
-        """Record that the peers in `bits` have the transactions."""
+        """Record that the peers in the bit mask `bits` have these transactions."""
         for raw in raws:
             if raw in self._young:
                 self._young[raw] |= bits
@@ -122,8 +145,8 @@ class Seen:
                 self._insert(raw, bits)
 
     def screen(self, raws: Iterable[bytes], bits: int) -> list[bytes]:
-        """Return the transactions that are new. For the others, record that the peers
-        in `bits` have them.
+        """Return the transactions that are not in the cache. For those that are, record
+        that the peers in the bit mask `bits` have them.
         """
         unknown = []
         for raw in raws:
@@ -142,7 +165,7 @@ class Seen:
             self._young_bytes -= len(raw)
 
     def clear(self, raws: Iterable[bytes], bits: int) -> None:
-        """Record that the peers in `bits` do not have the transactions."""
+        """Record that the peers in the bit mask `bits` lack these transactions."""
         for raw in raws:
             generation = self._young if raw in self._young else self._old
             if generation.get(raw, 0) & bits:
@@ -175,7 +198,9 @@ class PoolView(Protocol):
         ...
 
     def recent(self, count: int, at_ms: int) -> list[Hash32]:
-        """Return up to `count` recently admitted transactions, oldest first."""
+        """Return the hashes of up to `count` transactions that recently entered the
+        pool, oldest first.
+        """
         ...
 
 
@@ -192,29 +217,35 @@ class _Peer:
     bit: int
     backlog: deque[Hash32] = field(default_factory=lambda: deque(maxlen=MAX_BACKLOG))
     resend: bool = False
-    """Whether to send the backlog even if the peer is believed to have it."""
+    """Whether to send the transactions in `backlog` even if the peer is believed to
+    have them already.
+    """
     lacking_since_ms: int | None = None
 
 
 class Gossip:
-    """The gossip state of one node; see the module's docstring."""
+    """Decides which pending transactions this node sends to which peers, and when. The
+    module's docstring describes the protocol.
+    """
 
     def __init__(self, pool: PoolView, limits: GossipLimits | None = None) -> None:
         self._pool = pool
         self._limits = limits or GossipLimits()
         self._seen = Seen(self._limits.seen_count, self._limits.seen_bytes)
         self._peers: dict[Address, _Peer] = {}
-        # Local transactions that are not pushed yet. Only admitted ones are added, so
-        # the pool's limits bound this list.
+        # Transactions from this node's own clients that have not been sent to peers
+        # yet. They are all in the pool, so the pool's limits also bound this list.
         self._fresh: list[bytes] = []
         self._fresh_since_ms = 0
         self._relay: deque[tuple[int, list[Hash32]]] = deque()
         self.relay_count = 0
-        """The number of peers' transactions that are queued for relaying."""
+        """The number of transactions received from peers that are queued to be relayed
+        to other peers.
+        """
         self._repair_at_ms = 0
         self.routes: Mapping[Address, Sequence[Address]] = {}
-        """For each origin, the peers that receive its transactions only through this
-        node.
+        """Maps each peer to the other peers that can receive its transactions only
+        through this node.
         """
 
     def on_connected(self, peer: Address, at_ms: int) -> None:
@@ -225,9 +256,9 @@ class Gossip:
         while used & bit:
             bit <<= 1
         entry = _Peer(bit)
-        # The bit may have belonged to an earlier peer. It is cleared only for pending
-        # transactions, because a scan of all remembered ones would delay a block
-        # whenever a follower connects.
+        # The new peer's bit in the `Seen` masks may have belonged to an earlier peer,
+        # so clear that bit. Clear it only for pending transactions: scanning the whole
+        # cache on every new connection would delay block production.
         waiting = self._pool.oldest(len(self._pool))
         self._seen.clear([raw for _, raw in waiting], bit)
         entry.backlog.extend(h for h, _ in waiting[:MAX_BACKLOG])
@@ -235,7 +266,9 @@ class Gossip:
         self._repair_at_ms = min(self._repair_at_ms, at_ms)
 
     def on_disconnected(self, peer: Address) -> None:
-        """Forget a disconnected peer, which frees its bit for another peer."""
+        """Forget a disconnected peer. Its bit in the masks of seen transactions can
+        then be reused.
+        """
         self._peers.pop(peer, None)
 
     def screen(self, peer: Address, transactions: Sequence[bytes]) -> list[bytes]:
@@ -271,8 +304,11 @@ class Gossip:
             self.relay_count -= len(self._relay.popleft()[1])
 
     def on_status(self, peer: Address, theirs: Status, height: int, at_ms: int) -> bool:
-        """Resend recent transactions to a peer at this height whose pool stays less
-        than half as large. Return whether any were queued.
+        """Handle a peer's status message, and return whether transactions were queued
+        for that peer.
+
+        Recent transactions are queued again if the peer is within one block of `height`
+        and its pool has stayed less than half the size of this node's pool.
         """
         entry = self._peers.get(peer)
         if entry is None:
@@ -291,7 +327,9 @@ class Gossip:
         return False
 
     def on_evicted(self, raw: bytes) -> None:
-        """Forget a transaction that the pool dropped, so that it can arrive again."""
+        """Forget a transaction that the pool has dropped, so that it is not ignored as
+        a duplicate if a peer sends it again.
+        """
         self._seen.forget(raw)
         if raw in self._fresh:
             self._fresh.remove(raw)
@@ -307,8 +345,9 @@ class Gossip:
             entry.backlog.extend(overdue)
 
     def hurry(self) -> None:
-        """Make the next `tick` push new local transactions, because a block is about to
-        be proposed.
+        """Make the next `tick` send the unsent transactions of this node's own clients
+        without waiting for a full batch. This is called when a block is about to be
+        proposed.
         """
         self._fresh_since_ms = -self._limits.flush_ms
 
@@ -336,8 +375,10 @@ class Gossip:
     def answer(
         self, request: GetTransactions, others: Mapping[Hash32, bytes]
     ) -> Transactions:
-        """Answer a request from the pool and from `others`, the transactions of
-        proposed blocks.
+        """Answer a peer's request for transactions by hash.
+
+        Each hash is looked up in the pool, and then in `others`, which holds the
+        transactions of proposed blocks.
         """
         hashes = request.hashes[:MAX_BATCH_TRANSACTIONS]
         found: list[bytes] = []
@@ -366,7 +407,9 @@ class Gossip:
         return [Outgoing(None, TransactionBatch(part)) for part in _batches(fresh)]
 
     def _relay_due(self, at_ms: int) -> None:
-        """Queue transactions that are due for relaying for the peers that lack them."""
+        """Take the transactions whose relay delay has expired, and queue each one for
+        the peers that are not known to have it.
+        """
         if len(self._pool) > self._limits.busy_count:
             self._repair_at_ms = at_ms + self._limits.repair_interval_ms
             return
@@ -374,8 +417,9 @@ class Gossip:
         while self._relay:
             due_ms, hashes = self._relay[0]
             raws = self._pool.get_many(hashes)
-            # A batch that has left the pool is discarded early, which saves a timer
-            # wake-up.
+            # Stop at the first batch that is not due yet. A batch whose transactions
+            # have all left the pool is discarded now instead, so that no timer has to
+            # fire for it later.
             if due_ms > at_ms and any(raws):
                 return
             self._relay.popleft()
@@ -401,8 +445,10 @@ class Gossip:
         return outgoing
 
     def _next_repairs(self, entry: _Peer) -> list[bytes]:
-        """Take the oldest transactions from a peer's backlog that are still pending and
-        that the peer lacks.
+        """Take the next transactions to send from a peer's queue, oldest first.
+
+        Transactions that have left the pool are skipped. So are those that the peer
+        already has, unless `entry.resend` is set.
         """
         chosen: list[bytes] = []
         size = 0
@@ -456,8 +502,8 @@ class _Want:
     missing: dict[Hash32, None]
     asked: Address
     requests: dict[int, Address] = field(default_factory=dict)
-    """The peer of each unanswered request, by request id. A distant peer may answer
-    late.
+    """Maps the id of each unanswered request to the peer that was asked. Timed-out
+    requests are kept too, because a distant peer may still answer.
     """
     deadline_ms: int = 0
     tried: list[Address] = field(default_factory=list)
@@ -467,10 +513,12 @@ class Fetcher:
     """A state machine that fetches the missing transactions of proposed blocks.
 
     The proposer is asked first, then the other peers in turn, with one request at a
-    time per block. After a partial response, the same peer is asked for the rest. The
-    transactions are found if any connected peer has them, and a silent peer costs one
-    timeout. Unexpected responses are ignored. The caller verifies hashes, and reports
-    transactions that arrive from any source.
+    time per block. After a partial response, the same peer is asked for the rest. Each
+    peer that does not answer delays the fetch by one timeout. Unexpected responses are
+    ignored.
+
+    The caller computes the hashes of received transactions. It also calls `on_held`
+    when transactions arrive in any other way.
     """
 
     def __init__(self, limits: GossipLimits | None = None) -> None:
@@ -509,8 +557,10 @@ class Fetcher:
         at_ms: int,
         peers: Sequence[Address],
     ) -> tuple[list[Hash32], list[Outgoing]]:
-        """Handle a response whose transactions have the verified hashes `held`. Return
-        the blocks that are now complete, and further requests.
+        """Handle a peer's response; `held` lists the hashes of the transactions in it.
+
+        Return the hashes of the blocks that now have all their transactions, and any
+        further requests to send.
         """
         want = self._find(peer, request_id)
         if want is None:
@@ -523,15 +573,15 @@ class Fetcher:
         if progress:
             return complete, [self._ask(want, peer, at_ms)]
         if all(other in want.tried for other in peers):
-            # No peer has the transactions. The next attempt waits for `tick`, so that
-            # empty responses cannot cause a busy loop.
+            # Every peer has been asked, and none has the transactions. Retry only after
+            # the timeout, so that empty responses cannot cause a busy loop.
             want.deadline_ms = at_ms + self._limits.request_timeout_ms
             return complete, []
         return complete, [self._ask(want, self._next_peer(want, peers), at_ms)]
 
     def on_held(self, hashes: Iterable[Hash32]) -> list[Hash32]:
-        """Record that transactions are available, and return the blocks that are now
-        complete.
+        """Record that the transactions with these hashes are now available locally.
+        Return the hashes of the blocks that no longer miss any transaction.
         """
         for tx_hash in hashes:
             for want in self._wants.values():
@@ -546,7 +596,9 @@ class Fetcher:
         self._wants.pop(block, None)
 
     def clear(self) -> None:
-        """Stop fetching for all blocks, because a new height has begun."""
+        """Stop fetching transactions for all blocks, because consensus has moved to a
+        new height.
+        """
         self._wants.clear()
 
     def deadline_ms(self) -> int | None:
@@ -573,8 +625,8 @@ class Fetcher:
         return Outgoing(peer, GetTransactions(self._request_id, hashes))
 
     def _next_peer(self, want: _Want, peers: Sequence[Address]) -> Address:
-        """Return the first connected peer that was not tried yet. Start over if all
-        were.
+        """Return the first connected peer that has not been asked for this block's
+        transactions yet. If all have been asked, start again from the beginning.
         """
         fresh = [peer for peer in peers if peer not in want.tried]
         if fresh:

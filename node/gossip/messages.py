@@ -9,20 +9,23 @@ MAX_BATCH_TRANSACTIONS = 4_096
 MAX_BATCH_BYTES = 1_000_000
 MAX_RECORDS = 1_024
 RECORDS_SINCE = 4
-"""The first wire version that supports NodeRecords."""
+"""The first version of the peer protocol that supports the NodeRecords message."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransactionBatch:
-    """Raw transactions that the sender has admitted and assumes to be new to the
-    peer."""
+    """A gossip message with raw transactions from the sender's pool that the receiver
+    probably does not have yet.
+    """
 
     transactions: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class GetTransactions:
-    """A request for transactions by hash, which the sender needs for a proposal."""
+    """A request for transactions by hash. It is sent when a proposed block lists
+    transactions that the sender does not have.
+    """
 
     request_id: int
     hashes: tuple[Hash32, ...]
@@ -38,16 +41,16 @@ class Transactions:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The sender's head and pool size. It is sent on connecting, after commits and
-    periodically.
+    """The sender's newest block and the size of its transaction pool. This message is
+    sent on connecting, after each commit and periodically.
     """
 
     height: int
     digest: Hash32
     pool_size: int
     has_log: bool = True
-    """False if the sender's safety log is missing or belongs to another node, so that
-    it cannot sign.
+    """False if the sender cannot sign, because its safety log (its on-disk list of
+    signed messages) is missing or belongs to another node.
     """
 
 
@@ -60,10 +63,12 @@ class Unlinked:
 
 @dataclass(frozen=True, slots=True)
 class NodeRecords:
-    """Records in which nodes announce their own addresses."""
+    """A message that carries signed records of nodes' network addresses."""
 
     seen_as: str
-    """The receiver's IP address as the sender sees it; empty if the sender dialled."""
+    """The receiver's IP address as the sender sees it. It is empty if the sender opened
+    the connection, and in messages that only forward new records.
+    """
     records: tuple[NodeRecord, ...]
 
 
@@ -71,14 +76,18 @@ MAX_BLOCKS_PER_ANSWER = 128
 MAX_ANSWER_BYTES = 4_000_000
 MAX_OBSERVED_SIGNATURES = 16
 MAX_BARE_BYTES = 2_000
-"""Maximum size of a signed message without its transaction list and justification."""
+"""Maximum size of a signed consensus message from which the transaction hashes and the
+embedded ROUND_CHANGEs and PREPAREs have been removed.
+"""
 MAX_WAIT_MS = 10_000
 """Maximum value of `CollectSignatures.wait_ms`."""
 
 
 @dataclass(frozen=True, slots=True)
 class GetBlocks:
-    """A request for up to `count` certified blocks, starting at height `first`."""
+    """A request for up to `count` final blocks with their commit certificates, starting
+    at height `first`.
+    """
 
     request_id: int
     first: int
@@ -100,7 +109,9 @@ class Blocks:
 
 @dataclass(frozen=True, slots=True)
 class GetBlockByDigest:
-    """A request for one block of a height, which may be proposed, prepared or final."""
+    """A request for the block with hash `digest` at the given height. The block need
+    not be final yet.
+    """
 
     request_id: int
     height: int
@@ -119,7 +130,9 @@ class BlockByDigest:
 
 @dataclass(frozen=True, slots=True)
 class GetSignatures:
-    """A validator's request for the newest messages that the peer has seen it sign."""
+    """A request for the newest consensus messages signed by `validator` that the
+    receiver has seen. A validator sends it to learn what its own key has signed.
+    """
 
     request_id: int
     validator: Address
@@ -127,8 +140,8 @@ class GetSignatures:
 
 @dataclass(frozen=True, slots=True)
 class Signatures:
-    """The response to GetSignatures: the validator's encoded consensus messages of the
-    newest height.
+    """The response to GetSignatures. It holds the requested validator's encoded
+    consensus messages from the newest height at which the sender saw any.
     """
 
     request_id: int
@@ -150,8 +163,10 @@ class CollectSignatures:
 
 @dataclass(frozen=True, slots=True)
 class CollectedSignatures:
-    """The response to CollectSignatures: the validators that answered, and the newest
-    messages that any of them has seen.
+    """The response to CollectSignatures.
+
+    `witnesses` lists the validators that answered. `messages` holds the newest messages
+    signed by the requested validator that any of them has seen.
     """
 
     request_id: int

@@ -27,7 +27,9 @@ from chandlery.node.primitives.types import address as to_address
 DOMAIN = b"chandlery/node/1"
 MAX_LOCATION_BYTES = 256
 MAX_MS = 2**53
-"""Upper bound of a timestamp, because JavaScript numbers are exact only up to here."""
+"""Upper bound of a record's timestamp. JavaScript clients cannot represent larger
+integers exactly.
+"""
 MAX_ENDPOINTS = 3
 MAX_RECORD_BYTES = 400
 MAX_IP_BYTES = 45
@@ -47,7 +49,9 @@ class RecordKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeRecord:
-    """A node's signed announcement. `at_ms` is its Unix time in milliseconds."""
+    """A node's signed announcement of its network addresses. `at_ms` is the Unix time
+    of signing, in milliseconds.
+    """
 
     address: Address
     kind: RecordKind
@@ -62,8 +66,8 @@ class NodeRecord:
 
     @property
     def is_near(self) -> bool:
-        """Return whether the record names an address that works only on the node's
-        machine.
+        """Return whether the record contains an address, such as localhost, that is
+        reachable only from the announcing node's own machine.
         """
         form = _ENDPOINT if self.kind is RecordKind.PEERS else _URL
         found = map(form.fullmatch, self.location.split())
@@ -117,13 +121,17 @@ def read_ip(raw: bytes) -> str:
 def sign_record(
     signer: Signer, domain: SigningDomain, kind: RecordKind, at_ms: int, location: str
 ) -> NodeRecord:
-    """Create and sign a record that describes the signer."""
+    """Create and sign a record that announces `location` as the signer's network
+    address.
+    """
     signature = signer.sign(_digest(domain, kind, at_ms, location))
     return NodeRecord(signer.address, kind, at_ms, location, signature)
 
 
 def is_location(kind: RecordKind, text: str) -> bool:
-    """Return whether a text is a valid location for a record of this kind."""
+    """Return whether `text` is valid as the address field of a record of this kind:
+    HOST:PORT endpoints for PEERS, a URL for PUBLIC, or empty.
+    """
     if len(text) > MAX_LOCATION_BYTES:
         return False
     if not text:
@@ -145,8 +153,10 @@ def is_near(host: str) -> bool:
 
 
 def _is_reachable(found: re.Match[str] | None) -> bool:
-    """Return whether a matched host and port are valid. A host that ends in a number
-    must be a complete IP address, because resolvers read 127.1 as an address too.
+    """Return whether the host and port in the regex match `found` are valid.
+
+    A host whose last label starts with a digit must be a complete IP address. This
+    rejects short forms such as 127.1, which resolvers would expand to 127.0.0.1.
     """
     if found is None or not 0 < int(found[2] or 80) <= 65_535:
         return False
@@ -170,43 +180,50 @@ def _digest(
 
 MAX_OTHERS = 512
 MAX_AHEAD_MS = 24 * 3_600_000
-"""Maximum time by which a record may be dated in the future. A record from a wrong
-clock would otherwise supersede all later ones.
+"""Maximum time by which an address record may be dated in the future. The newest record
+wins, so without this limit a record signed with a wrong clock could never be replaced.
 """
 KEPT_MS = 24 * 3_600_000
 RENEW_MS = 3_600_000
-"""Interval at which a node signs its records again."""
+"""Interval at which a node signs and announces fresh records of its network addresses.
+"""
 FORWARD_DELAY_MS = 200
-"""Time for which new records are batched before they are forwarded."""
+"""Time for which newly received address records are collected before they are forwarded
+to peers in one batch.
+"""
 AGAIN_MS = 10_000
 
 Key = tuple[Address, RecordKind]
 
 
 class AddressBook:
-    """The newest records of other nodes, and the schedule for forwarding them.
+    """The newest address record of each node, and the schedule for forwarding them.
 
         book.restore(records)               # loads the records of the last run
         book.is_news(record, wall_ms)       # says whether to check the signature
         book.note(record, source, now_ms)   # stores a record and schedules it
         book.due(now_ms)                    # returns the records to forward
 
-    `wall_ms` is Unix time, like the dates of records; `now_ms` is monotonic.
+    `wall_ms` is Unix time, like the timestamps in records; `now_ms` is monotonic.
 
-    Members are validators and candidates. Their records are kept indefinitely, since a
-    member may return after months. At most MAX_OTHERS other records are kept, for a
-    day, and new keys cannot displace them meanwhile. Each record is forwarded once, and
-    those of one node at most every AGAIN_MS.
+    Records of validators and validator candidates are kept indefinitely, since such
+    nodes may return after months. Records of other nodes are kept for a day, up to
+    MAX_OTHERS of them; at that limit, records of further nodes are refused. Each
+    record is forwarded once, and one node's updates at most once per AGAIN_MS.
     """
 
     def __init__(self) -> None:
         self._records: dict[Key, NodeRecord] = {}
         self._members: Mapping[Address, None] = MappingProxyType({})
         self._pending: dict[Key, tuple[int, Address | None]] = {}
-        """For each record to forward, the due time and the peer that it came from."""
+        """For each address record that is waiting to be forwarded: the time at which it
+        is due, and the peer that it came from.
+        """
         self._told_ms: dict[Key, int] = {}
         self.on_change: Callable[[], None] = _nothing
-        """Called after the members have changed or a batch of records has arrived."""
+        """Called after the set of validators and candidates has changed, or after new
+        address records have arrived.
+        """
 
     def restore(self, records: Iterable[NodeRecord]) -> None:
         """Add the records that were saved before a restart, without forwarding them."""
@@ -222,19 +239,21 @@ class AddressBook:
         return address in self._members
 
     def get(self, address: Address, kind: RecordKind) -> NodeRecord | None:
-        """Return a node's newest record of a kind."""
+        """Return a node's newest address record of the given kind, or None."""
         return self._records.get((address, kind))
 
     def all(self, wall_ms: int) -> list[NodeRecord]:
-        """Return the members' records, then other nodes' records of the last day. Each
-        group is sorted newest first.
+        """Return the known address records.
+
+        Records of validators and candidates come first. Other nodes' records follow, if
+        they are at most a day old. Each group is sorted newest first.
         """
         fresh = [r for r in self._records.values() if not self._is_old(r, wall_ms)]
         return sorted(fresh, key=lambda r: (not self.is_member(r.address), -r.at_ms))
 
     def is_news(self, record: NodeRecord, wall_ms: int) -> bool:
-        """Return whether a record is newer than the stored one, and there is room for
-        it.
+        """Return whether an address record should be stored. It must be newer than the
+        stored record of the same node and kind, or there must be room for a new entry.
         """
         key, latest_ms = (record.address, record.kind), wall_ms + MAX_AHEAD_MS
         known = self._records.get(key)
@@ -245,8 +264,8 @@ class AddressBook:
         return self.is_member(record.address) or self._has_room(wall_ms)
 
     def next_ms(self, address: Address, kind: RecordKind, wall_ms: int) -> int:
-        """Return a timestamp for a node's next record that supersedes its last one,
-        even if the clock was set back.
+        """Return the timestamp to use for a node's next address record. It is later
+        than that of the node's previous record, even if the clock has been set back.
         """
         known = self._records.get((address, kind))
         if known is None or known.at_ms > wall_ms + MAX_AHEAD_MS:
@@ -254,7 +273,9 @@ class AddressBook:
         return max(wall_ms, known.at_ms + 1)
 
     def note(self, record: NodeRecord, source: Address | None, now_ms: int) -> None:
-        """Store a verified record, and schedule it for all peers except its source."""
+        """Store an address record whose signature has been verified. Schedule it to be
+        forwarded to all peers except `source`.
+        """
         key = record.address, record.kind
         self._records[key] = record
         again_ms = self._told_ms.get(key, now_ms - AGAIN_MS) + AGAIN_MS
@@ -283,8 +304,9 @@ class AddressBook:
         return is_old and not self.is_member(record.address)
 
     def _has_room(self, wall_ms: int) -> bool:
-        """Return whether another non-member's record fits, deleting expired ones if
-        needed.
+        """Return whether there is room for one more record of a node that is neither a
+        validator nor a candidate. If the table is full, expired records are deleted
+        first.
         """
         others = [key for key in self._records if not self.is_member(key[0])]
         if len(others) < MAX_OTHERS:
