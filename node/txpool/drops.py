@@ -1,4 +1,6 @@
-"""Remembers why recent transactions left the pool, so that their senders can ask."""
+"""Remembers why recent transactions were dropped from the pool, so that clients can
+query the reason.
+"""
 
 from collections import OrderedDict
 from collections.abc import Iterable
@@ -7,12 +9,16 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.queues import Dropped
 
 MAX_REMEMBERED = 32_768
-"""Maximum number of remembered drops. It exceeds the default size of the pool, so the
-reasons survive even if the whole pool expires."""
+"""Maximum number of dropped transactions whose reasons are remembered. It exceeds the
+default size of the pool, so that all reasons are kept even if every pending transaction
+expires at once.
+"""
 
 
 class RecentDrops:
-    """The newest drops by transaction hash. They are kept in memory only."""
+    """The reasons why transactions were recently dropped from the pool, by transaction
+    hash. They are kept in memory only.
+    """
 
     def __init__(self) -> None:
         self._drops: OrderedDict[Hash32, Dropped] = OrderedDict()
@@ -21,12 +27,16 @@ class RecentDrops:
         return len(self._drops)
 
     def get(self, tx_hash: Hash32) -> Dropped | None:
-        """Return the last drop of a transaction, which may have been admitted again or
-        included since."""
+        """Return why the transaction was last dropped from the pool, or None.
+
+        The transaction may since have been submitted again, or included in a block.
+        """
         return self._drops.get(tx_hash)
 
     def record(self, drops: Iterable[Dropped]) -> None:
-        """Remember drops without their raw bytes, evicting the oldest at the limit."""
+        """Remember why these transactions were dropped, without keeping their raw
+        bytes. Beyond MAX_REMEMBERED entries, forget the oldest.
+        """
         for drop in drops:
             self._drops[drop.hash] = Dropped(drop.hash, drop.reason, drop.detail)
             self._drops.move_to_end(drop.hash)

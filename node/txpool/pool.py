@@ -1,10 +1,10 @@
 """The transaction pool: pending transactions, by hash and by sender.
 
-Operations work in bulk, within fixed limits, and are deterministic. Every admitted
-transaction leaves by inclusion or with a reason that is returned (`Dropped`). The pool
-does not decode transactions, check signatures or read state: the executor recovers the
-entries, and the caller passes nonces and balances. The rules of selection,
-replacement and eviction are in `queues`.
+Operations take batches, stay within fixed limits, and are deterministic. A transaction
+leaves the pool either because a block includes it, or with a reason that is returned to
+the caller (`Dropped`). The pool does not decode transactions, check signatures or read
+state; the caller passes in decoded transactions, nonces and balances. The rules for
+selection, replacement and eviction are in `queues.py`.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -44,12 +44,14 @@ _KNOWN = Admission(Refusal.ALREADY_KNOWN)
 _NO_ACCOUNT = (0, 0)
 
 RECENT_MS = 60_000
-"""Age up to which a transaction is offered again to a peer with a much smaller pool.
-Without this limit, peers would keep restoring each other's expired transactions."""
+"""Maximum age of the transactions that are sent again to a peer whose pool is much
+smaller than this node's. Without an age limit, nodes would keep re-adding each other's
+expired transactions, and those would never disappear.
+"""
 
 
 class _Batch:
-    """State shared by the entries of one `add` call."""
+    """The state that is shared by all transactions of one `TxPool.add` call."""
 
     __slots__ = ("at_ms", "base_fee", "dropped", "is_local", "room")
 
@@ -78,15 +80,18 @@ class TxPool:
         self._local: dict[Hash32, Entry] = {}
         """The transactions that this node's own clients submitted, oldest first."""
         self._quarantined: dict[Hash32, tuple[str, int]] = {}
-        """The reason and the end of each quarantine."""
+        """Transactions that are refused from peers because executing them failed. Maps
+        each hash to the reason and the time at which the refusal ends.
+        """
         self.drops = RecentDrops()
         """The reasons why recent transactions left this pool without being included."""
         self._bytes = 0
         self._gapped = 0
         self._seq = 0
         self._expired_at_ms = 0
-        # The lowest rank in the pool, cached if a search since the last block found
-        # nothing to evict.
+        # The eviction priority of the pool's most evictable transaction. It is cached
+        # after a search found nothing to evict, so that the search is not repeated
+        # before the next block.
         self._staying: Rank | None = None
 
     def __len__(self) -> int:
@@ -107,7 +112,7 @@ class TxPool:
         """
         return len(self._entries) - self._gapped, self._gapped
 
-    # Admission
+    # --- Adding transactions ---
 
     def add(
         self,
@@ -117,12 +122,13 @@ class TxPool:
         at_ms: int,
         is_local: bool = False,
     ) -> AddResult:
-        """Admit valid transactions and return one admission per entry, in order.
+        """Add transactions to the pool, and return whether each one was accepted, in
+        order.
 
-        `accounts` gives each sender's (nonce, balance) at the head; a missing sender
-        counts as an empty account. `is_local` marks transactions from this node's own
-        clients, which get less of the pool (`PoolLimits.room`) but are harder to evict
-        (`worse_than`).
+        `accounts` gives each sender's (nonce, balance) at the newest block; a missing
+        sender counts as an empty account. `is_local` marks transactions from this
+        node's own clients. They may fill a smaller share of the pool than peers'
+        transactions (`PoolLimits.room`), but are harder to evict (`worse_than`).
         """
         batch = _Batch(base_fee, at_ms, is_local, self.limits)
         batch.dropped += self._expire(at_ms)
@@ -208,8 +214,12 @@ class TxPool:
     def _make_payable(
         self, queue: SenderQueue, nonce: int, more: int, batch: _Batch
     ) -> bool:
-        """Drop transactions behind a nonce gap whose funds an executable transaction
-        needs. Return whether the sender can then pay `more` wei.
+        """Try to free enough of the sender's balance for the transaction with this
+        nonce.
+
+        The argument `more` is the additional cost in wei. Funds are freed by dropping
+        the sender's later transactions that are stuck behind a nonce gap. Return
+        whether the balance now covers the cost.
         """
         displaced = queue.displaced_by(nonce, more)
         for entry in displaced or ():
@@ -231,17 +241,20 @@ class TxPool:
     def _make_room(
         self, info: TxInfo, raw: bytes, queue: SenderQueue, batch: _Batch
     ) -> bool:
-        """Evict lower-ranked transactions and return whether the new one now fits.
+        """Evict lower-priority transactions from the full pool, and return whether the
+        new transaction now fits.
 
-        A search scans all senders, so it evicts several transactions (`evict_share`),
-        and an unsuccessful search is cached until the next block.
+        Finding transactions to evict requires a scan of all senders. To keep scans
+        rare, one scan evicts several transactions (`evict_share`), and a scan that
+        finds none is remembered until the next block.
         """
         is_first = not queue.txs and info.nonce == queue.nonce
         transactions, most_bytes = room = self.limits.room(batch.is_local, is_first)
         if not self._is_full(raw, room):
             return True
-        # The new transaction needs only one slot, even if peers have filled the
-        # reserve.
+        # Peers' transactions may already have filled the pool beyond the limit for
+        # local clients. Do not evict all the way down to that limit: freeing the space
+        # for this one transaction is enough.
         room = max(transactions, len(self._entries)), max(most_bytes, self._bytes)
         newcomer = rank(info, queue, len(queue.txs) + 1, batch.base_fee)
         if self._staying is not None and not is_evicted_for(self._staying, newcomer):
@@ -264,8 +277,8 @@ class TxPool:
     # Selection and queries
 
     def select(self, gas: int, max_bytes: int, base_fee: int) -> Selection:
-        """Return the best candidates for a block, in execution order (see `best`). They
-        stay in the pool until `on_block`.
+        """Return the best transactions for the next block, in execution order (see
+        `queues.best`). They stay in the pool until `on_block` reports them as included.
         """
         return best(self._queues.values(), gas, max_bytes, base_fee)
 
@@ -290,7 +303,9 @@ class TxPool:
         return [(h, entry.raw) for h, entry in islice(self._entries.items(), count)]
 
     def recent(self, count: int, at_ms: int) -> list[Hash32]:
-        """Return up to `count` transactions of the last RECENT_MS, oldest first."""
+        """Return the hashes of up to `count` transactions that entered the pool within
+        the last RECENT_MS, oldest first.
+        """
         since_ms = at_ms - min(RECENT_MS, self.limits.lifetime_ms // 2)
         found = (h for h, entry in self._entries.items() if entry.at_ms >= since_ms)
         return list(islice(found, count))
@@ -298,8 +313,12 @@ class TxPool:
     def overdue(
         self, since_ms: int, base_fee: int = 0, local_only: bool = True
     ) -> Iterator[Hash32]:
-        """Yield the executable transactions admitted at or before `since_ms` that cover
-        the base fee, oldest first."""
+        """Yield the hashes of the transactions that have been pending since `since_ms`
+        or earlier, oldest first.
+
+        Transactions that are behind a nonce gap or do not cover the base fee are
+        skipped.
+        """
         entries = self._local if local_only else self._entries
         for info, _, _, at_ms in entries.values():
             if at_ms > since_ms:
@@ -343,7 +362,8 @@ class TxPool:
         touched: Iterable[tuple[Address, int, int]],
         at_ms: int,
     ) -> list[Dropped]:
-        """Remove a final block's transactions, and return those that had to be dropped.
+        """Remove the transactions that a final block included. Return any other
+        transactions that were dropped because they became invalid or expired.
 
         `touched` holds (sender, nonce, balance) after the block. To report changed
         accounts without a block, pass an empty `included`.
@@ -366,7 +386,11 @@ class TxPool:
         balance: int,
         included: frozenset[Hash32] = frozenset(),
     ) -> list[Dropped]:
-        """Apply a sender's nonce and balance, unless the pool knows a newer nonce."""
+        """Update a sender's account nonce and balance, and return the transactions that
+        are dropped as a result.
+
+        The update is ignored as outdated if the pool already knows a higher nonce.
+        """
         if nonce < queue.nonce:
             return []
         queue.balance = balance
@@ -384,7 +408,9 @@ class TxPool:
     def drop(
         self, tx_hash: Hash32, reason: DropReason, detail: str = ""
     ) -> list[Dropped]:
-        """Remove a transaction. The sender's later ones then wait for its nonce."""
+        """Remove a transaction from the pool. The sender's transactions with higher
+        nonces cannot be executed until another transaction fills the gap.
+        """
         entry = self._entries.get(tx_hash)
         if entry is None:
             return []
@@ -396,19 +422,23 @@ class TxPool:
         return self._record(dropped)
 
     def quarantine(self, tx_hash: Hash32, reason: str) -> list[Dropped]:
-        """Remove a transaction that the executor failed on.
+        """Remove a transaction whose execution failed unexpectedly, and refuse it from
+        peers for QUARANTINE_MS.
 
-        Peers that still hold it would offer it again, so it is refused from peers for
-        QUARANTINE_MS. A local client may submit it again.
+        Without the refusal, peers that still hold the transaction would send it back.
+        This node's own clients may submit it again.
         """
         if len(self._quarantined) >= MAX_QUARANTINED:
             del self._quarantined[next(iter(self._quarantined))]
-        # The time of the last expiry check is precise enough for this purpose.
+        # This method is not given the current time, so it uses the time of the last
+        # check for expired transactions as an approximation.
         self._quarantined[tx_hash] = reason, self._expired_at_ms + QUARANTINE_MS
         return self.drop(tx_hash, DropReason.QUARANTINED, reason)
 
     def set_gas_limit(self, gas: int) -> list[Dropped]:
-        """Change the gas that a transaction may declare, and drop those above it."""
+        """Set the maximum gas limit of a transaction, and drop the pending transactions
+        that exceed it.
+        """
         self.limits = replace(self.limits, transaction_gas=gas)
         dropped = []
         for entry in [e for e in self._entries.values() if e.info.gas_limit > gas]:
@@ -472,7 +502,9 @@ class TxPool:
             self._bytes -= len(raw)
 
     def _trim(self, queue: SenderQueue) -> list[Dropped]:
-        """Evict a sender's highest nonces until the nonce gap limits hold again."""
+        """Evict a sender's transactions, highest nonce first, until the number of
+        transactions behind nonce gaps is within the limits again.
+        """
         dropped = []
         while queue.gapped and (
             queue.gapped > self.limits.gapped_per_sender

@@ -25,8 +25,8 @@ class Entry(NamedTuple):
 
 
 class Refusal(StrEnum):
-    """The reason why a transaction was not admitted. Client libraries match these
-    texts.
+    """The reason why the pool refused a transaction. Client libraries recognise errors
+    by these exact strings.
     """
 
     ALREADY_KNOWN = "already known"
@@ -45,12 +45,16 @@ class Refusal(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """The result of offering one transaction. It was admitted if `refusal` is None."""
+    """The result of trying to add one transaction to the pool. The transaction was
+    accepted if `refusal` is None.
+    """
 
     refusal: Refusal | None = None
     detail: str = ""
     replaced: Hash32 | None = None
-    """The hash of the transaction with the same sender and nonce that was replaced."""
+    """The hash of the pending transaction that the new one replaced, if any. Both have
+    the same sender and nonce.
+    """
 
     @property
     def ok(self) -> bool:
@@ -89,28 +93,34 @@ class Dropped:
     reason: DropReason
     detail: str = ""
     raw: bytes = field(default=b"", compare=False, repr=False)
-    """The raw transaction, by which gossip recognises it."""
+    """The raw transaction. It is included because the gossip layer's duplicate cache is
+    keyed by raw bytes, not by hash.
+    """
 
     @property
     def message(self) -> str:
-        """Return the reason and its details, for the sender."""
+        """Return the message that tells the client why its transaction was dropped."""
         return f"{self.reason}: {self.detail}" if self.detail else str(self.reason)
 
     @classmethod
     def of(cls, entry: Entry, reason: DropReason, detail: str = "") -> "Dropped":
-        """Describe the removal of a pool entry."""
+        """Return a `Dropped` record for a transaction removed from the pool."""
         return cls(entry.info.hash, reason, detail, entry.raw)
 
     @classmethod
     def evicted(cls, entry: Entry) -> "Dropped":
-        """Describe the eviction of an entry from a full pool."""
+        """Return a `Dropped` record for a transaction that was evicted from a full
+        pool.
+        """
         return cls.of(entry, DropReason.EVICTED)
 
 
 @dataclass(frozen=True, slots=True)
 class AddResult:
-    """The result of `TxPool.add`: one admission per entry, in order, and the
-    transactions that were dropped.
+    """The result of `TxPool.add`.
+
+    `admissions` says for each submitted transaction, in order, whether it was accepted.
+    `dropped` lists the transactions that the call removed from the pool.
     """
 
     admissions: list[Admission]
@@ -143,10 +153,14 @@ def effective_tip(info: TxInfo, base_fee: int) -> int:
 
 
 MAX_QUARANTINED = 4_096
-"""Maximum number of quarantined transactions; the oldest are released first."""
+"""Maximum number of transactions that are remembered as having failed in the executor,
+so that they can be refused from peers. The oldest are forgotten first.
+"""
 
 QUARANTINE_MS = 600_000
-"""Time for which peers cannot offer a transaction that the executor failed on."""
+"""Time for which a transaction that failed in the executor is refused when peers send
+it again.
+"""
 
 EXPIRE_INTERVAL_MS = 5_000
 """Minimum interval between expiry checks, because each one scans the whole pool."""
@@ -164,31 +178,43 @@ class PoolLimits:
     per_sender: int = 2_048
     gapped_per_sender: int = 1_024
     gapped_share: float = 0.25
-    """Maximum share of `transactions` that may be behind nonce gaps."""
+    """Maximum share of the pool's capacity that may be taken by transactions that are
+    waiting for a missing earlier nonce.
+    """
     lifetime_ms: int = 3 * 3_600_000
     gapped_lifetime_ms: int = 600_000
     stuck_ms: int = 3_000
-    """With a zero base fee, the age after which a transaction can be replaced at the
-    same price.
+    """On a chain with a zero base fee, a transaction that has been pending for this
+    long can be replaced without paying a higher fee.
     """
     price_bump_percent: int = 10
     min_priority_fee: int = 0
     """Minimum priority fee for admission, in wei per gas."""
     transaction_gas: int = 30_000_000
-    """Maximum gas that a transaction may declare, normally the block gas limit."""
+    """Maximum gas limit of a single transaction. It is normally the block gas limit."""
     transaction_bytes: int = 4_000_000
-    """Maximum size of a transaction, normally that of a block body."""
+    """Maximum size of a single transaction. It is normally the maximum size of a block
+    body.
+    """
     reserved_share: float = 1 / 8
-    """Share of `transactions` and `bytes` that is reserved for transactions from peers.
-    Half of it is also open to local senders with nothing pending, so that a flood from
-    a few senders cannot keep new senders out.
+    """Share of the pool's capacity (count and bytes) that is reserved for transactions
+    from peers.
+
+    This node's own clients may use half of the reserve if the sender has no other
+    pending transaction. That way, a few senders that flood the pool cannot lock out new
+    senders.
     """
     evict_share: float = 1 / 256
-    """Share of a full pool that one eviction search tries to free."""
+    """When the pool is full, this share of its transactions is evicted at a time, if
+    that many have a lower priority than the new transaction.
+    """
 
     def room(self, is_local: bool, is_first: bool = False) -> tuple[int, int]:
-        """Return the (transactions, bytes) available to local clients or to peers.
-        `is_first` means that the sender has no other pending transaction.
+        """Return the (transaction count, bytes) up to which the pool accepts a new
+        transaction.
+
+        `is_local` means that the transaction comes from this node's own clients and not
+        from a peer. `is_first` means that its sender has no other pending transaction.
         """
         reserved = self.reserved_share / 2 if is_first else self.reserved_share
         share = 1 - reserved if is_local else 1
@@ -204,8 +230,11 @@ class PoolLimits:
     def never_included(
         self, info: TxInfo, size: int, base_fee: int
     ) -> Admission | None:
-        """Return a refusal if no block could ever include the transaction, since it
-        would block the sender's later ones.
+        """Return a refusal if no block could ever include the transaction, and
+        otherwise None.
+
+        If it stayed in the pool, the transaction would hold up all later transactions
+        of its sender.
         """
         if info.gas_limit > self.transaction_gas:
             detail = f"gas {info.gas_limit}, limit {self.transaction_gas}"
@@ -228,8 +257,9 @@ class PoolLimits:
 class SenderQueue:
     """The pending transactions of one sender, by nonce.
 
-    Nonces from `nonce` (the account's) up to `ready_end` have no gap and are executable
-    in order. Transactions above wait for the missing nonce.
+    `nonce` is the account's next nonce, and `ready_end` is the first nonce from there
+    on that has no transaction. Transactions below `ready_end` can be executed in order.
+    Those above it must wait until that gap is filled.
     """
 
     __slots__ = ("address", "balance", "cost", "nonce", "ready_end", "txs")
@@ -248,7 +278,9 @@ class SenderQueue:
         return len(self.txs) - (self.ready_end - self.nonce)
 
     def put(self, entry: Entry) -> None:
-        """Add an entry; its nonce must be free and not below the account's."""
+        """Add a transaction. Its nonce must not be in the queue yet, and must not be
+        below the account's next nonce.
+        """
         nonce = entry.info.nonce
         self.txs[nonce] = entry
         self.cost += entry.info.max_cost
@@ -263,7 +295,9 @@ class SenderQueue:
         return old
 
     def remove(self, nonce: int) -> Entry:
-        """Remove and return an entry, which leaves a gap before any higher nonces."""
+        """Remove and return the transaction with this nonce. Any transactions with
+        higher nonces are then behind a nonce gap.
+        """
         entry = self.txs.pop(nonce)
         self.cost -= entry.info.max_cost
         if nonce < self.ready_end:
@@ -271,8 +305,8 @@ class SenderQueue:
         return entry
 
     def advance(self, nonce: int) -> list[Entry]:
-        """Raise the account's nonce, and remove and return the entries below it, in
-        order.
+        """Set the account's next nonce to the higher value `nonce`. Remove the
+        transactions with lower nonces, and return them in nonce order.
         """
         if nonce <= self.nonce:
             return []
@@ -289,12 +323,13 @@ class SenderQueue:
         return used
 
     def displaced_by(self, nonce: int, more: int) -> list[Entry] | None:
-        """Return the entries to remove, highest nonce first, so that the sender can pay
-        `more` wei for this nonce. Return None if that is impossible.
+        """Return the transactions to remove so that the sender can afford the
+        transaction with this nonce. Return None if no removal would be enough.
 
-        Only entries behind a nonce gap are removed, and only for an executable
-        transaction. Otherwise they would hold the funds of the transaction that they
-        are waiting for.
+        The argument `more` is the additional cost in wei. Only transactions behind a
+        nonce gap are removed, highest nonce first, and only in favour of a transaction
+        that can be executed now. Without this rule, they could reserve the whole
+        balance, and the sender could never fill the gap.
         """
         over = self.cost + more - self.balance
         if over <= 0:
@@ -309,8 +344,10 @@ class SenderQueue:
         return gone if over <= 0 else None
 
     def insufficient(self, more: int) -> Admission:
-        """Return the refusal for a sender who cannot pay `more` wei in addition to the
-        pending transactions.
+        """Return an "insufficient funds" refusal for a new transaction.
+
+        The argument `more` is the cost in wei that the new transaction would add to
+        that of the sender's pending ones.
         """
         overshot = self.cost + more - self.balance
         detail = (
@@ -349,7 +386,9 @@ class SenderQueue:
         return sorted(found, reverse=True)
 
     def tail(self) -> Entry:
-        """Return the entry with the highest nonce, on which no other entry depends."""
+        """Return the sender's transaction with the highest nonce. Removing that one
+        creates no nonce gap.
+        """
         if self.gapped:
             return self.txs[max(self.txs)]
         return self.txs[self.ready_end - 1]
@@ -384,8 +423,9 @@ def best(
     delay another sender's first transaction.
     """
     chosen = Selection([], [])
-    # Heap items are (-tip, index within the sender, arrival, nonce, queue, entry).
-    # Arrival numbers are unique, so later fields are never compared.
+    # Heap items are (-tip, position among the sender's transactions, arrival number,
+    # nonce, queue, entry). Arrival numbers are unique, so the fields after them are
+    # never compared.
     heap: list[tuple[int, int, int, int, SenderQueue, Entry]] = []
     for queue in queues:
         if is_payable(queue, base_fee):
@@ -415,31 +455,38 @@ def best(
 
 
 def is_payable(queue: SenderQueue, base_fee: int) -> bool:
-    """Return whether the sender's next nonce is pending and covers the base fee."""
+    """Return whether the queue holds a transaction with the account's next nonce, and
+    that transaction's max fee covers the base fee.
+    """
     if queue.ready_end == queue.nonce:
         return False
     return queue.txs[queue.nonce].info.max_fee >= base_fee
 
 
 FLOOD_FACTOR = 2
-"""At equal tips, a sender is evicted only if it has more than this many times the
-pending transactions of the new transaction's sender.
+"""Decides evictions from a full pool when tips are equal. A sender's transaction is
+evicted only if that sender has more than FLOOD_FACTOR times as many pending
+transactions as the sender of the new transaction.
 """
 
 SMALL_BYTES = 3_000
-"""Size up to which a local transaction behind a nonce gap is protected from eviction.
-Their number is limited, so transactions of this size cannot fill the pool.
+"""A transaction from this node's own clients keeps its protection from eviction even
+behind a nonce gap, if it is no larger than this. The number of transactions behind
+nonce gaps is limited, so small ones cannot fill the pool.
 """
 
 Rank: TypeAlias = tuple[int, int, int]
-"""An eviction rank: (is executable, effective tip, negated number of the sender's
-transactions). The lowest rank is evicted first.
+"""A transaction's priority for staying in a full pool; the lowest is evicted first.
+
+The tuple is (1 if executable else 0, effective tip, minus the number of the sender's
+pending transactions).
 """
 
 
 def rank(info: TxInfo, queue: SenderQueue, count: int, base_fee: int) -> Rank:
-    """Return the rank of a transaction that has, or would have, its sender's highest
-    nonce.
+    """Return the eviction priority (`Rank`) of a sender's highest-nonce transaction.
+
+    `count` is the number of that sender's transactions, including this one.
     """
     executable = int(info.nonce <= queue.ready_end)
     return executable, effective_tip(info, base_fee), -count
@@ -451,18 +498,19 @@ def worse_than(
     base_fee: int,
     local: Container[Hash32] = (),
 ) -> Iterator[tuple[SenderQueue, Entry]]:
-    """Yield the transactions that may be evicted for a new one, lowest rank first. The
-    caller must remove each one before requesting the next.
+    """Yield the transactions that may be evicted to make room for a new one, lowest
+    priority first. The caller must remove each one before requesting the next.
 
     Only a sender's highest nonce is evicted, so that its other transactions stay
     executable. Transactions behind a nonce gap go first, then those with a lower tip,
-    then those of the sender with the most transactions. At equal tips, eviction favours
-    only a sender with less than half as many. So a flooding sender is evicted for
-    others, but the senders on an overloaded network do not evict each other, which
-    would create nonce gaps.
+    then those of the sender with the most transactions.
 
-    A transaction from a local client may exist on no other node. It is evicted only for
-    a higher tip, unless it is large and behind a nonce gap.
+    At equal tips, a sender loses a transaction only if it has more than twice as many
+    as the new transaction's sender. So a sender that floods the pool is evicted, but
+    ordinary senders on an overloaded network do not evict each other.
+
+    A transaction from this node's own clients may exist on no other node. It is evicted
+    only for a higher tip, unless it is large and behind a nonce gap.
     """
     heap: list[tuple[Rank, int, SenderQueue]] = []
     for queue in queues:
@@ -483,14 +531,16 @@ def worse_than(
 def worst_rank(
     queues: Iterable[SenderQueue], base_fee: int, local: Container[Hash32] = ()
 ) -> Rank | None:
-    """Return the lowest rank in the pool, or None if the pool is empty."""
+    """Return the eviction priority of the transaction that would be evicted first, or
+    None if the pool is empty.
+    """
     ranks = (_ranked(queue, base_fee, local)[0] for queue in queues if queue.txs)
     return min(ranks, default=None)
 
 
 def is_evicted_for(worst: Rank, newcomer: Rank) -> bool:
-    """Return whether a transaction of rank `worst` is evicted for one of rank
-    `newcomer`.
+    """Return whether a pending transaction with the eviction priority `worst` may be
+    evicted to make room for a new transaction with the priority `newcomer`.
     """
     if worst[:2] != newcomer[:2]:
         return worst < newcomer
@@ -500,7 +550,9 @@ def is_evicted_for(worst: Rank, newcomer: Rank) -> bool:
 def _ranked(
     queue: SenderQueue, base_fee: int, local: Container[Hash32]
 ) -> tuple[Rank, int, SenderQueue]:
-    """Return a queue's heap item. Among equal ranks, the newest arrival goes first."""
+    """Return the eviction heap item for a sender's highest-nonce transaction. Among
+    equal priorities, the transaction that arrived last is evicted first.
+    """
     entry = queue.tail()
     executable, tip, count = rank(entry.info, queue, len(queue.txs), base_fee)
     if entry.info.hash in local and (executable or len(entry.raw) <= SMALL_BYTES):
@@ -513,8 +565,10 @@ def refuse_evicted(
     admissions: list[Admission],
     dropped: Sequence[Dropped],
 ) -> list[Dropped]:
-    """Turn admissions into refusals for transactions that a later one of the same batch
-    evicted. Return the remaining drops.
+    """Handle transactions that were accepted and then evicted within the same batch.
+
+    Their entries in `admissions` are changed to "pool is full" refusals. Return
+    `dropped` without those transactions.
     """
     evicted = {item.hash: item for item in dropped if item.reason is DropReason.EVICTED}
     for position, (info, _) in enumerate(entries if evicted else ()):
@@ -533,10 +587,11 @@ def refuse_evicted(
 class ReplacementRule:
     """The rule by which a transaction replaces another with the same sender and nonce.
 
-    As in geth, both fees must rise by a percentage. With a zero base fee, a percentage
-    of zero is meaningless, so neither fee may fall and one must rise by at least one
-    wei. Senders of free transactions may have no ether, so an equal price also replaces
-    a transaction that has been pending for `stuck_ms`.
+    As in geth, both the max fee and the priority fee must normally rise by
+    `price_bump_percent`. On a chain with a zero base fee, fees may be zero, so a
+    percentage cannot apply. There, neither fee may fall and one must rise by at least
+    one wei. Senders on such a chain may have no ether at all, so equal fees are also
+    accepted once the old transaction has been pending for `stuck_ms`.
     """
 
     zero_base_fee: bool
@@ -544,7 +599,9 @@ class ReplacementRule:
     stuck_ms: int
 
     def outbids(self, info: TxInfo, old: Entry, at_ms: int) -> bool:
-        """Return whether `info` may replace `old` now."""
+        """Return whether the new transaction `info` may replace the pending transaction
+        `old` at time `at_ms`.
+        """
         max_fee, priority_fee = old.info.max_fee, old.info.priority_fee
         if info.max_fee < max_fee or info.priority_fee < priority_fee:
             return False
