@@ -1,1 +1,3 @@
-"""Authenticated peer connections: frames, handshake, and the mesh of peers."""
+"""The peer-to-peer transport: message framing, the authentication handshake, and the
+node's connections to its peers.
+"""

@@ -33,8 +33,9 @@ T = TypeVar("T")
 class PeerAdmission:
     """The allowlist, penalty scores and bans of a node's peers.
 
-    Memory is bounded: apart from the nodes that the chain or the operator admitted, the
-    scores and bans of at most MAX_STRANGERS addresses are kept.
+    Memory is bounded: scores and bans are each kept for at most MAX_STRANGERS
+    addresses. Entries of validators, validator candidates and allowlisted nodes are
+    evicted last.
     """
 
     def __init__(self, observers: Iterable[Address], is_open: bool = False) -> None:
@@ -48,7 +49,7 @@ class PeerAdmission:
         self._banned_until_ms: dict[Address, int] = {}
 
     def set_members(self, members: Iterable[Address]) -> None:
-        """Set the current validators and candidates."""
+        """Set the addresses of the current validators and validator candidates."""
         listed = list(members)
         before = self._members
         self._members = frozenset(listed)
@@ -60,16 +61,18 @@ class PeerAdmission:
     def invite(
         self, observers: Iterable[Address], revoked: Iterable[Address] = ()
     ) -> bool:
-        """Set the nodes that are invited in addition to the configured observers, and
-        the nodes whose invitation was revoked. Return whether either set changed.
+        """Set the nodes that the operator has invited to connect, and those whose
+        invitation was revoked. Return whether either set changed.
+
+        Invited nodes are allowed in addition to the observers in the configuration.
         """
         before = self._invited, self._revoked
         self._invited, self._revoked = frozenset(observers), frozenset(revoked)
         return before != (self._invited, self._revoked)
 
     def is_revoked(self, address: Address) -> bool:
-        """Return whether a node's invitation was revoked. Revocation does not apply to
-        validators and candidates.
+        """Return whether the operator has revoked a node's invitation to connect.
+        Revocation has no effect on validators and validator candidates.
         """
         return address in self._revoked and address not in self._members
 
@@ -87,17 +90,20 @@ class PeerAdmission:
         return address in self._members
 
     def is_known(self, address: Address) -> bool:
-        """Return whether a node is a validator, a candidate or on the allowlist.
-        Unknown nodes must not displace such a node.
+        """Return whether a node is a validator, a validator candidate or on the
+        allowlist.
+
+        These nodes take priority over all others when connection slots are scarce.
         """
         is_listed = address in self._observers or address in self._invited
         return address in self._members or (is_listed and address not in self._revoked)
 
     def may_dial(self, address: Address) -> bool:
-        """Return whether a configured peer should be dialled.
+        """Return whether this node should dial a peer from its configured peer list.
 
-        A node that was never a member is dialled too, because it may be a member in a
-        state that this node has not reached yet.
+        Removed validators and nodes with a revoked invitation are not dialled. An
+        unknown node is dialled, because it may have become a validator in a block that
+        this node has not received yet.
         """
         is_wanted = self.is_known(address) or address not in self._removed
         return is_wanted and not self.is_revoked(address)
@@ -119,7 +125,10 @@ class PeerAdmission:
         return True
 
     def _remember(self, table: dict[Address, T], address: Address, value: T) -> None:
-        """Store a value; if the table is full, evict the oldest unknown node."""
+        """Store a value for a node's address. If the table is then too large, evict the
+        oldest entry that does not belong to a validator, a candidate or an allowlisted
+        node.
+        """
         table.pop(address, None)
         table[address] = value
         if len(table) > MAX_STRANGERS:
@@ -128,26 +137,29 @@ class PeerAdmission:
 
 
 MIN_OUTBOUND = 2
-"""Number of outbound connections that a follower maintains."""
+"""Number of outbound connections that a non-validator node (a follower) maintains."""
 
 
 class PeerLink(Protocol):
-    """The attributes of a connected peer that slot allocation needs."""
+    """The attributes of a connected peer that the connection limits depend on."""
 
     @property
     def inbound(self) -> bool: ...
 
 
 class FollowerSlots:
-    """Connection slots for followers, so that hundreds of them do not overload the
-    validators. `links` holds the connected peers.
+    """Limits the connections of followers (nodes that are neither validators nor
+    candidates), so that hundreds of them do not overload the validators.
 
-    A node has a limited number of slots for followers, and reserves some for validators
-    and candidates. When it is full, it refers new followers to other followers that
-    accept connections.
+    A node accepts a limited number of followers, and reserves connections for
+    validators and candidates. At the limit, it refers new followers to other followers
+    that accept connections.
 
-    A follower dials and keeps MIN_OUTBOUND connections. It prefers other followers, and
-    does not dial its configured validators while those followers deliver new blocks.
+    A follower keeps MIN_OUTBOUND outbound connections. It prefers to connect to other
+    followers, and does not dial its configured validators while those followers deliver
+    new blocks.
+
+    `links` holds the currently connected peers.
     """
 
     def __init__(
@@ -166,24 +178,36 @@ class FollowerSlots:
         self._book = book
         self._links = links
         self._entering: dict[Address, float] = {}
-        """Peers that were granted a slot and may still be in their handshake."""
+        """Inbound peers that were accepted but may not have finished their handshake,
+        with the time of acceptance. They already count toward the connection limits.
+        """
         self._offers: dict[Address, DialTarget] = {}
-        """The nodes that full peers have referred this node to."""
+        """Alternative nodes to dial. Peers suggested them when refusing this node
+        because they had reached their connection limit.
+        """
         self._tried_s: dict[Address, float] = {}
         self._dialling: dict[Address, None] = {}
         self._configured = frozenset(target.address for target in settings.targets)
         self._stale_s = stale_s(block_period_s)
         self._height = 0
         self._news_s: float | None = None
-        """The time at which a peer first reported `_height`, or this node started."""
+        """The time at which a peer first reported the highest known block height
+        (`_height`). Before any report, it is the time at which this node began
+        dialling.
+        """
         self._alone_s: float | None = None
-        """The time since which this node has had no peer."""
+        """The time since which this node has had no connected peer, or None if it has
+        one.
+        """
 
     # Inbound connections
 
     def validate(self, address: Address, is_spare: bool, now_s: float) -> None:
-        """Grant a peer a slot, or raise Full. A follower that already has another
-        connection (`is_spare`) is admitted only while half of the slots are free.
+        """Reserve a connection slot for an inbound peer, or raise Full.
+
+        `is_spare` means that the peer is a non-validator that already has another
+        connection. Unless it is on the allowlist, it is accepted only while fewer than
+        half of the slots for non-validators are taken.
         """
         admission, settings = self._admission, self._settings
         earliest_s = now_s - limits.HANDSHAKE_TIMEOUT_S
@@ -205,8 +229,8 @@ class FollowerSlots:
         self._entering[address] = now_s
 
     def _others(self, address: Address) -> tuple[str, ...]:
-        """Return the peer lines of followers that accept connections, starting with the
-        followers that are connected to this node.
+        """Return other non-validator nodes that a refused peer can dial instead, each
+        as "0xADDRESS@HOST:PORT". Nodes that have dialled this node come first.
         """
         others = [other for other in self._servers() if other != address]
         random.shuffle(others)
@@ -224,11 +248,13 @@ class FollowerSlots:
 
     @property
     def has_source(self) -> bool:
-        """Whether this node is a follower with at least one outbound connection."""
+        """Whether this node is a non-validator that has an outbound connection."""
         return self.follows and bool(self._dialled())
 
     def use_settings(self, consensus: ConsensusConfig) -> None:
-        """Apply the next height's consensus settings, which a vote may have changed."""
+        """Update the timeout for peers that deliver no new blocks. It depends on the
+        chain's empty block period, which the validators can change by vote.
+        """
         self._stale_s = stale_s(consensus.empty_block_period_ms / 1000)
 
     def on_height(self, height: int, now_s: float) -> None:
@@ -237,7 +263,9 @@ class FollowerSlots:
             self._height, self._news_s = height, now_s
 
     def on_offers(self, asked: DialTarget, lines: list[str]) -> None:
-        """Record the alternative nodes that a full peer has suggested."""
+        """Record the alternative nodes that the peer `asked` suggested when it refused
+        this node for lack of a free connection slot.
+        """
         for line in lines[: limits.MAX_OFFERS]:
             with contextlib.suppress(MeshError):
                 offer = parse_peer(line)
@@ -258,15 +286,18 @@ class FollowerSlots:
             self._news_s = now_s
         age_s = now_s - self._news_s
         if self._height == 0 and age_s < limits.PREFER_S:
-            # Give the other followers time to respond first.
+            # Just after startup, dial other non-validators first. Dial this validator
+            # now only if none of them is left to try.
             return bool(self._dialable(self._servers()))
         served = [a for a in self._dialled() if not self._is_member(a)]
         return len(served) >= MIN_OUTBOUND and age_s < self._stale_s
 
     def next_server(self, now_s: float) -> DialTarget | None:
-        """Return the next node that a follower should dial in addition to its
-        configured peers, or None. The node counts as being dialled until `on_ended` is
-        called.
+        """Return the next node that this non-validator should dial in addition to its
+        configured peers, or None if it needs or knows none.
+
+        The returned node counts toward the outbound connections until `on_ended` is
+        called for it.
         """
         dialling = sum(address not in self._links for address in self._dialling)
         if not self.follows or len(self._dialled()) + dialling >= MIN_OUTBOUND:
@@ -286,7 +317,9 @@ class FollowerSlots:
         return self._offers.pop(address, None) or self._target(address)
 
     def _dialable(self, addresses: Iterable[Address]) -> list[Address]:
-        """Return the nodes that are not connected, revoked or recently dialled."""
+        """Filter `addresses` down to the nodes that can be dialled now. Skip those that
+        are connected, were dialled recently, or had their invitation revoked.
+        """
         busy = {**self._links, **self._tried_s, self._own: None}
         is_revoked = self._admission.is_revoked
         return [at for at in addresses if at not in busy and not is_revoked(at)]
@@ -306,9 +339,13 @@ class FollowerSlots:
         return [address for address, link in self._links.items() if not link.inbound]
 
     def _servers(self) -> list[Address]:
-        """Return the followers that have announced an endpoint."""
+        """Return the other non-validator nodes that have announced an endpoint for
+        incoming connections.
+        """
         if not self._admission.is_open:
-            return []  # On a closed network, each node admits only invited followers.
+            # On a closed network, other nodes would refuse a node that they have not
+            # invited.
+            return []
         known = self._book.all(time.time_ns() // 1_000_000)
         others = [r.address for r in known if r.location and r.kind is RecordKind.PEERS]
         return [a for a in others if not self._is_member(a) and a != self._own]
@@ -325,8 +362,10 @@ class FollowerSlots:
 
 
 def stale_s(block_period_s: float) -> float:
-    """Return the seconds without a new block after which a follower's peers count as
-    stale, given the longest expected interval between blocks.
+    """Return how many seconds a non-validator waits for a new block before it treats
+    its peers as out of date.
+
+    `block_period_s` is the longest expected interval between two blocks.
     """
     return max(limits.STALE_S, 3 * block_period_s)
 

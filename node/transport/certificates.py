@@ -1,8 +1,8 @@
-"""TLS 1.3 with self-signed certificates, bound to node keys by the handshake.
+"""TLS 1.3 with self-signed certificates.
 
-A certificate authority would be a single point of failure. Instead, the handshake signs
-the certificate's fingerprint with the node key, so the certificate's issuer and name do
-not matter.
+A certificate authority would be a single point of failure. Instead, each node signs its
+certificate's fingerprint with its node key during the peer handshake. The certificate's
+issuer and name therefore do not matter.
 """
 
 import hashlib
@@ -104,7 +104,8 @@ def server_context(directory: Path) -> ssl.SSLContext:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.set_ecdh_curve(GROUP)
         context.load_cert_chain(directory / CERTIFICATE_FILE, key_file)
-        context.num_tickets = 0  # sessions are never resumed, so skip the tickets
+        # TLS sessions are never resumed, so do not issue session tickets.
+        context.num_tickets = 0
     except (OSError, ValueError) as error:
         raise TlsCertificateError(_advice(directory, error)) from error
     return context

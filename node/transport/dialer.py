@@ -1,5 +1,8 @@
-"""Dials the configured peers and the members that have announced an endpoint, with one
-task per peer. A follower also dials other followers.
+"""Opens and maintains outbound peer connections, with one task per peer.
+
+A node dials its configured peers. A validator or candidate also dials the other
+validators and candidates that have announced an endpoint. Any other node also dials
+other non-validators.
 
 A disconnected peer is redialled with capped exponential backoff and jitter. The node
 with the lower address dials first, so that two nodes that start together do not create
@@ -40,29 +43,35 @@ from chandlery.node.transport.settings import DialTarget, MeshSettings
 
 
 class DialGate(Protocol):
-    """The part of the mesh that the dialer uses."""
+    """The methods of the connection manager (`Mesh`) that the dialer uses."""
 
     slots: FollowerSlots
     settings: MeshSettings
 
     async def wait_wanted(self, address: Address) -> None:
-        """Return when the peer may be dialled and is not connected."""
+        """Wait until the peer may be dialled and is not already connected."""
         ...
 
     async def next_server(self) -> DialTarget:
-        """Wait for a node that a follower should dial in addition to its peer list."""
+        """Wait until this non-validator node should dial a node in addition to its
+        configured peers, and return that node.
+        """
         ...
 
     def endpoints(self, target: DialTarget) -> list[DialTarget]:
-        """Return the peer's known endpoints, the most likely first."""
+        """Return the peer's known endpoints, in the order in which to try them."""
         ...
 
     def on_full(self, target: DialTarget, others: list[str]) -> None:
-        """Handle a refusal by a full peer, which suggests `others` instead."""
+        """Handle a refusal by a peer that has reached its connection limit. `others`
+        lists the nodes that the peer suggests dialling instead.
+        """
         ...
 
     def on_dial_failed(self, target: DialTarget, reason: str, kind: str) -> None:
-        """Count the failure by its kind, and log it once."""
+        """Count a failed connection attempt under the metric label `kind`, and log the
+        reason the first time that it occurs.
+        """
         ...
 
 
@@ -119,7 +128,9 @@ class Dialer:
             await self._pause(rest_s or backoff_s)
 
     async def _follow(self) -> None:
-        """Keep a connection to some node that serves followers."""
+        """While this node is not a validator, keep one outbound connection to some node
+        other than its configured peers.
+        """
         while True:
             target = await self._gate.next_server()
             try:
@@ -147,7 +158,9 @@ class Dialer:
                 return limits.BACKOFF_FULL_S
             except HandshakeRefused as refusal:
                 if not refusal.is_permanent:
-                    return None  # the peer has connected to us
+                    # The refusal is temporary, for example because the peer has already
+                    # connected to this node.
+                    return None
                 self._gate.on_dial_failed(place, str(refusal), "refused there")
                 rests_s.append(limits.BACKOFF_REFUSED_S)
             except (OSError, aiohttp.ClientError, TimeoutError) as error:
@@ -178,8 +191,10 @@ class Dialer:
         )
 
     async def _authenticate(self, target: DialTarget) -> tuple[ClientProof, bytes]:
-        """Exchange hello and challenge. Return this node's proof and the certificate
-        fingerprint that the server must present.
+        """Send the handshake's hello request and verify the server's signed challenge.
+
+        Return this node's signed proof of identity, and the fingerprint of the TLS
+        certificate that the server must present.
         """
         scheme = "https" if self._context else "http"
         hello = Hello(self._identity, self._signer.address, os.urandom(NONCE_BYTES))
@@ -227,7 +242,8 @@ def _explain(error: Exception) -> str:
         return "it closed the connection: p2p.tls must be the same on all nodes"
     cause = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
     number = getattr(cause, "errno", None) or 0
-    # Python's own message would repeat the endpoint and include object addresses.
+    # Use only the OS error text. `str(error)` would repeat the endpoint and include the
+    # memory addresses of Python objects.
     return (
         os.strerror(number)
         if number > 0

@@ -1,9 +1,9 @@
-"""Encodes wire messages as msgpack frames, and decodes them by schema. Pure.
+"""Encodes peer messages as msgpack frames, and decodes them by schema. No I/O.
 
 A frame is a msgpack array [kind, field, ...]; a WebSocket message contains one or more
-frames. Decoded messages are typed, every field has its type and is within its limit,
-and consensus messages went through their own codec. Frames need not be canonical, since
-everything that is signed or hashed is canonical RLP inside a field.
+frames. Decoding checks the type and size limit of every field. Consensus messages are
+decoded by `node.consensus.codec`. Frames need not be canonical, because everything that
+is signed or hashed is canonical RLP inside a field.
 
 The decoder reads exactly the next expected field and accepts no array, map, string or
 extension inside one. So a megabyte of nested arrays, which a generic decoder would turn
@@ -93,8 +93,9 @@ class FrameError(ValueError):
 
 
 class Reader:
-    """Reads msgpack by schema: exactly the next expected field, nothing nested. Every
-    method raises FrameError."""
+    """A strict msgpack reader. Each method reads one field of an expected type, and
+    raises FrameError if the input holds anything else.
+    """
 
     def __init__(self, data: bytes, max_bytes: int = MAX_FRAME_BYTES) -> None:
         if len(data) > max_bytes:
@@ -206,7 +207,9 @@ SINCE: dict[type, int] = {
     CollectedSignatures: 3,
     NodeRecords: RECORDS_SINCE,
 }
-"""The wire version that introduced each message type that older releases lack."""
+"""For each message type that older releases lack, the peer protocol version that
+introduced it.
+"""
 
 
 class FramePriority(IntEnum):
@@ -214,9 +217,13 @@ class FramePriority(IntEnum):
 
     NORMAL = 0
     DROPPABLE = 1
-    """Transaction batches, which are delayed under backlog and finally dropped."""
+    """The priority of transaction batches. They are delayed when the peer's send queue
+    grows, and dropped when it exceeds DROP_BYTES.
+    """
     BULK = 2
-    """Large responses to peers that are catching up, which are sent last."""
+    """The priority of responses that contain whole blocks. They are sent after frames
+    of normal priority.
+    """
 
 
 LANES: dict[type, FramePriority] = {
@@ -234,7 +241,9 @@ class Received:
     """The message, or None if it was skipped without being decoded."""
     size: int
     cost: int
-    """The tokens that the frame costs against its sender's rate limit."""
+    """The number of tokens that this frame takes from the sending peer's rate limit
+    bucket.
+    """
 
 
 def encode(message: WireMessage) -> bytes:
@@ -246,22 +255,27 @@ def encode(message: WireMessage) -> bytes:
 
 
 ConsensusDecoder: TypeAlias = Callable[[bytes], tuple[Message | None, int]]
-"""A function that returns a consensus message and its rate-limit cost, or raises
-MessageInvalid.
+"""A function that decodes a consensus message. It returns the message and its cost in
+rate limit tokens, or raises MessageInvalid.
 """
 
 
 def pass_over(raw: bytes) -> tuple[None, int]:
-    """Skip a consensus message without decoding it, for peers whose votes are ignored.
-    Return the rate-limit cost that a validator would be charged.
+    """Skip a consensus message without decoding it. This is used for peers that are not
+    validators.
+
+    Return None in place of the message, and the message's estimated cost in rate limit
+    tokens.
     """
     return None, rate_limits.VOTE_COST + len(raw) // (32 * ITEMS_PER_COST)
 
 
 VOTE = b"\x92\x00\xc4"
-"""The prefix of a short consensus message's frame. The next byte is its length."""
+"""The first bytes of a frame that holds a consensus message of under 256 bytes, such as
+a vote. The next byte is the message's length.
+"""
 STATUS = b"\x95\x04"
-"""The prefix of a status frame."""
+"""The first bytes of a frame that holds a Status message."""
 MAX_STATUS_BYTES = 55
 """Maximum size of a status frame, which holds two integers of up to 9 bytes and a
 length-prefixed 32-byte hash.
@@ -306,8 +320,10 @@ def decode(data: bytes, consensus: ConsensusDecoder) -> Iterator[Received]:
 
 
 def _first_status(data: bytes) -> Received | None:
-    """Decode a leading status frame on a fast path. Return None if it is malformed, so
-    that `Reader` reports the error.
+    """Fast path: decode the Status frame at the start of `data`.
+
+    Return None if the frame is malformed. The general decoder then runs and reports the
+    error.
     """
     unpacker = msgpack.Unpacker(max_array_len=5, max_map_len=0, max_ext_len=0)
     unpacker.feed(data[:MAX_STATUS_BYTES])
@@ -526,16 +542,16 @@ DECODERS: dict[int, Callable[[Reader], WireMessage]] = {
 
 
 class ConsensusIntake:
-    """Decodes each consensus message of one peer once, and computes its cost. No I/O.
+    """Decodes the consensus messages from one peer, and computes their cost in rate
+    limit tokens. No I/O.
 
-    Recovering the signature is the most expensive part of receiving a message. A
-    validator sends its own messages, and relays those of others to peers that have no
-    link to the author. It resends them while its round stalls and when a peer connects.
-    The newest messages of each peer are therefore cached by their bytes. A repeated
-    message is not decoded again, but it is still delivered as a liveness signal and
-    costs REPEAT_COST. A relayed message costs FOREIGN_COST. `Peer` disconnects peers
-    that exceed their budget. Each connection has its own cache, so that peers cannot
-    evict each other's messages.
+    Recovering the signer is the most expensive part of receiving a message. Validators
+    resend messages while a round is stalled and when a peer connects. The peer's newest
+    messages are therefore cached by their bytes. A repeated message is not decoded
+    again and costs REPEAT_COST. It is still delivered, because it shows that its author
+    is alive. A message that the peer relays for another validator costs FOREIGN_COST.
+
+    Each connection has its own cache, so that peers cannot evict each other's messages.
     """
 
     def __init__(
@@ -545,7 +561,9 @@ class ConsensusIntake:
         verifier: Verifier,
         votes: VoteDecoder | None = None,
     ) -> None:
-        """All peers of a node may share `votes`, since they vote for the same block."""
+        """`votes` is a decoder that caches vote payloads. One instance can be shared by
+        all peer connections, because all validators vote for the same block.
+        """
         self._sender = sender
         self._votes = votes or VoteDecoder(domain, verifier)
         if type(verifier) is Secp256k1Verifier:
@@ -578,7 +596,9 @@ class ConsensusIntake:
             self._kept_bytes -= len(oldest)
 
     def _cost_of(self, message: Message) -> int:
-        """Return a message's cost, based on its numbers of signatures and hashes."""
+        """Return a consensus message's cost in rate limit tokens, based on how many
+        signatures and transaction hashes it contains.
+        """
         is_own = message.signed.author == self._sender
         cost = rate_limits.VOTE_COST if is_own else rate_limits.FOREIGN_COST
         match message:

@@ -48,26 +48,34 @@ DOMAIN = b"chandlery/peer/1"
 CLIENT = b"client"
 SERVER = b"server"
 OTHERS = "Chandlery-Others"
-"""The header in which a full node lists alternative peers, separated by spaces."""
+"""The HTTP response header in which a node at its connection limit lists other nodes to
+dial instead, separated by spaces.
+"""
 SCHEME = "Chandlery "
-"""The prefix of the Authorization header that carries the proof."""
+"""The prefix of the Authorization header that carries the client's signed proof of
+identity.
+"""
 NONCE_BYTES = 32
 HELLO_FIELDS = 7
 
 
 NEWEST_WIRE = 5
-"""The newest wire version that this release understands. It increases with each new
-message type (`frames.SINCE`) and hard fork (`SINCE_WIRE`). A change that older releases
-cannot ignore needs a new WIRE_VERSION instead.
+"""The newest peer protocol version that this release understands.
+
+Increase it for each new message type (`frames.SINCE`) and hard fork (`SINCE_WIRE`). For
+a change that older releases cannot ignore, increase WIRE_VERSION instead, which makes
+nodes refuse older peers.
 """
 AGENT_OF = "chandlery wire/{}"
 AGENT = AGENT_OF.format(NEWEST_WIRE)
-"""The value of the User-Agent or Server header in the WebSocket upgrade. The first
-release ignores these headers and sends no wire version.
+"""The value of the User-Agent and Server headers in the WebSocket upgrade, which
+advertises this node's peer protocol version. Nodes that run the first release neither
+send nor read that version.
 """
 SPARE = "spare"
-"""The User-Agent suffix of a follower that already has another connection, and
-therefore has a lower priority for a slot.
+"""A word that a non-validator appends to its User-Agent header if it already has
+another connection. The server then gives it a lower priority when connection slots are
+scarce.
 """
 AGENT_WIRE = re.compile(r"(?:^| )wire/([0-9]{1,9})(?= |$)", re.ASCII)
 
@@ -75,9 +83,9 @@ AGENT_WIRE = re.compile(r"(?:^| )wire/([0-9]{1,9})(?= |$)", re.ASCII)
 class HandshakeRefused(Exception):
     """The handshake was refused. The message gives the reason and is sent to the peer.
 
-    `is_permanent` means that only an operator can fix the cause, so retries can be
-    rare. `kind` is the reason without values chosen by the other side, so that forged
-    addresses do not count as separate reasons.
+    `is_permanent` means that only an operator can fix the cause, so the client should
+    retry rarely. `kind` is a short label for metrics and log deduplication. It contains
+    no values chosen by the peer, so that a peer cannot create unlimited labels.
     """
 
     def __init__(self, reason: str, is_permanent: bool = True, kind: str = "") -> None:
@@ -87,7 +95,9 @@ class HandshakeRefused(Exception):
 
 
 class Full(HandshakeRefused):
-    """The node has no free slot. `others` lists the peer lines of alternative nodes."""
+    """The node has reached its connection limit. `others` lists alternative nodes to
+    dial, each as "0xADDRESS@HOST:PORT".
+    """
 
     def __init__(self, reason: str, others: tuple[str, ...] = ()) -> None:
         super().__init__(reason, is_permanent=False, kind="full")
@@ -148,7 +158,9 @@ class Challenge:
 
 @dataclass(frozen=True, slots=True)
 class ClientProof:
-    """The client's proof, sent with the WebSocket upgrade."""
+    """The client's signature that proves ownership of its node key. It is sent with the
+    WebSocket upgrade request.
+    """
 
     hello: Hello
     server_nonce: bytes
@@ -209,9 +221,11 @@ def decode_proof(header: str) -> ClientProof:
 
 
 def wire_version_with(newest_fork: Hardfork) -> int:
-    """Return the wire version to advertise if the executor supports no fork after
-    `newest_fork`. With a higher version, peers would assume that this node can continue
-    past the activation of a later fork.
+    """Return the peer protocol version to advertise, given the newest hard fork that
+    this node's executor supports.
+
+    Peers infer from the advertised version which forks a node supports. So the version
+    is lowered if it would imply a fork after `newest_fork`.
     """
     later = [
         since - 1
@@ -222,7 +236,9 @@ def wire_version_with(newest_fork: Hardfork) -> int:
 
 
 def wire_version_of(agent: str) -> int:
-    """Return the newest wire version that a peer's agent string advertises."""
+    """Return the peer protocol version that a peer advertises in its User-Agent or
+    Server header, or the base version if it advertises none.
+    """
     found = AGENT_WIRE.search(agent)
     return max(WIRE_VERSION, int(found[1])) if found else WIRE_VERSION
 
@@ -243,8 +259,9 @@ def validate_identity(ours: ChainIdentity, theirs: ChainIdentity) -> None:
 
 
 class ServerSide:
-    """The server's side of the handshake. `secret` keys its nonces for the lifetime of
-    the process."""
+    """The server's side of the peer handshake. `secret` is the HMAC key from which the
+    server's nonces are derived.
+    """
 
     def __init__(
         self,
@@ -269,10 +286,12 @@ class ServerSide:
         return Challenge(self._signer.address, nonce, self._fingerprint, signature)
 
     def verify(self, proof: ClientProof, at_ms: int) -> Address:
-        """Verify a proof and return the client's address. Raises HandshakeRefused.
+        """Verify a client's signed proof of identity, and return the client's address.
+        Raises HandshakeRefused.
 
-        Used nonces are stored until they expire. Check admission first, so that only
-        admitted peers can consume that memory.
+        To prevent replay, each used nonce is stored until it expires. The caller should
+        first check that the address is allowed to connect, so that other nodes cannot
+        fill that store.
         """
         self.validate(proof.hello)
         issued_ms = int.from_bytes(proof.server_nonce[:8], "big")
@@ -300,8 +319,9 @@ class ServerSide:
         return proof.hello.address
 
     def validate(self, hello: Hello) -> None:
-        """Raises HandshakeRefused if the hello is from another network, or from this
-        node."""
+        """Raise HandshakeRefused if the client's hello comes from another network, or
+        claims this node's own address.
+        """
         validate_identity(self._identity, hello.identity)
         if hello.address == self._signer.address:
             raise HandshakeRefused("this is the node itself, or one with its key")

@@ -6,11 +6,15 @@ Token bucket rates, message costs and penalties are in `rate_limits.py`.
 # Message sizes
 
 MAX_HELLO_BYTES = 512
-"""Maximum body size of a hello, the only request allowed before authentication."""
+"""Maximum body size of the handshake's first request (POST /hello), which a client
+sends before it is authenticated.
+"""
 MAX_HEADER_BYTES = 2_048
-"""Maximum size of one HTTP header line. The client's proof must fit into one."""
+"""Maximum size of one HTTP header line. It must be large enough for the Authorization
+header of the peer handshake.
+"""
 MAX_REFUSAL_BYTES = 256
-"""Maximum length of a refusal's text."""
+"""Maximum length of the text that explains why a handshake was refused."""
 MAX_FRAME_BYTES = 8_000_000
 """Maximum size of a peer's WebSocket message, which may hold several frames."""
 MAX_FRAMES_PER_MESSAGE = 4_096
@@ -20,13 +24,16 @@ MAX_ITEM_BYTES = 131_072
 # Unauthenticated connections
 
 MAX_UNAUTHENTICATED_BYTES = 16_384
-"""Maximum number of bytes read before authentication, including the TLS handshake. An
-honest peer sends about 3,000. With MAX_UNAUTHENTICATED, this bounds the input that all
-unauthenticated connections together can make a node buffer."""
+"""Maximum number of bytes read from a connection before it is authenticated, including
+the TLS handshake. An honest peer sends about 3,000. Together with MAX_UNAUTHENTICATED,
+this limits the memory that unauthenticated clients can use.
+"""
 HANDSHAKE_TIMEOUT_S = 5.0
 """Maximum time from accepting a connection to its authentication."""
 NONCE_LIFETIME_MS = 10_000
-"""Maximum time between a hello and its proof."""
+"""Maximum time between the two steps of the peer handshake: the client's hello request
+and its signed proof of identity.
+"""
 MAX_UNAUTHENTICATED = 64
 """Maximum number of unauthenticated connections. Beyond it, the oldest is closed."""
 MAX_UNAUTHENTICATED_PER_ADDRESS = 32
@@ -39,49 +46,73 @@ ACCEPT_RETRY_S = 0.1
 # Sending
 
 COALESCE_BYTES = 131_072
-"""Frames are joined into one WebSocket message up to this size."""
+"""Queued outgoing frames are combined into one WebSocket message of up to this size."""
 WRITE_RETRY_S = 0.005
-"""Delay before the next write to a connection that buffers over COALESCE_BYTES."""
+"""Delay before writing to a connection again when its write buffer holds more than
+COALESCE_BYTES.
+"""
 FOLLOWER_FLUSH_S = 0.02
-"""Interval at which frames for an inbound follower are flushed, so that a block costs
-one write per follower instead of one per vote."""
+"""Interval at which queued frames are written to a non-validator that has connected to
+this node. Batching reduces the writes to that peer from one per vote to about one per
+block.
+"""
 DROP_BYTES = 8_000_000
-"""Send queue size above which transaction batches for a peer are dropped. The peer
-later requests the transactions that a proposal needs."""
+"""Size of a peer's send queue above which transaction batches for that peer are
+dropped. If a proposed block contains a dropped transaction, the peer requests it then.
+"""
 MAX_QUEUE_BYTES = 32_000_000
 MAX_QUEUE_FRAMES = 16_384
-"""Maximum size of a peer's send queue. A peer that exceeds it is disconnected."""
+"""Limits on a peer's send queue, in bytes and in frames. A peer whose queue exceeds
+either limit is disconnected.
+"""
 
 # Receiving
 
 MAX_KEPT_MESSAGES = 256
 MAX_KEPT_BYTES = 500_000
-"""Maximum size of the per-connection cache that detects repeated consensus messages."""
+"""Limits, by count and by bytes, on the per-connection cache that detects repeated
+consensus messages.
+"""
 SLOW_S = 5.0
 SLOW_BYTES_PER_S = 10_000
-"""A peer is disconnected if a message arrives below this rate for SLOW_S seconds."""
+"""A peer is disconnected if one of its messages arrives at less than SLOW_BYTES_PER_S
+over a period of SLOW_S seconds.
+"""
 
 # Liveness and diagnostics
 
 HEARTBEAT_S = 5.0
-"""A silent peer is pinged after half of this time, and has the other half to reply."""
+"""Timeout for detecting a dead connection. A peer that sends nothing for half of this
+time is pinged, and it is disconnected if it does not reply within the other half.
+"""
 INTRODUCTION_S = 10.0
-"""Interval at which this node sends its version and clock to each peer."""
+"""Interval at which this node sends its software version and current time to each peer.
+"""
 INITIAL_PING_INTERVAL_S = 1.0
-"""Interval between a new connection's first CLOCK_SAMPLES round-trip measurements."""
+"""Interval between the first few pings on a new connection. It is short, so that the
+round-trip time is known soon after connecting.
+"""
 CLOCK_SAMPLES = 3
-"""Number of clock and round-trip samples kept per peer. The least delayed is used."""
+"""Number of recent clock offset and round-trip time samples kept per peer. The sample
+with the least network delay is used.
+"""
 MAX_RTTS_PER_PONG = 8
-"""Maximum number of round-trip times in one pong, which holds at most 125 bytes."""
+"""Maximum number of round-trip times that are reported to a peer in one WebSocket pong
+frame. A pong's payload is limited to 125 bytes.
+"""
 MAX_KEPT_RTTS = 64
-"""Maximum number of reported round-trip times that are stored per peer."""
+"""Maximum number of entries stored from one peer's reports of its round-trip times to
+other nodes.
+"""
 CONTESTED_REPLACEMENTS = 5
 CONTESTED_S = 60.0
 """If a peer's connection is replaced CONTESTED_REPLACEMENTS times within CONTESTED_S
 seconds, two nodes are assumed to share its key."""
 EARLY_DISCONNECT_S = 1.0
 """A connection that ends within this time counts as an early disconnect. If one peer
-does that CONTESTED_REPLACEMENTS times, another node is assumed to use our key."""
+disconnects early CONTESTED_REPLACEMENTS times, the likely cause is that another node
+uses this node's key and keeps replacing its connection.
+"""
 CLOSE_TIMEOUT_S = 1.0
 
 # Dialling
@@ -91,25 +122,41 @@ BACKOFF_CAP_S = 1.0
 BACKOFF_REFUSED_S = 10.0
 """Redial delay after a refusal that only an operator can resolve."""
 BACKOFF_FULL_S = 30.0
-"""Redial delay after a node had no free slot for a follower."""
+"""Delay before redialling a node that refused the connection because it had reached its
+connection limit.
+"""
 MAX_OFFERS = 8
-"""Maximum number of alternative nodes that a full node suggests."""
+"""Maximum number of alternative nodes that are suggested to a client that is refused
+because of the connection limit.
+"""
 MAX_KEPT_OFFERS = 64
-"""Maximum number of suggested nodes that a follower stores."""
+"""Maximum number of alternative nodes to dial that a non-validator remembers from its
+peers' suggestions.
+"""
 PREFER_S = 2.0
-"""Time for which a starting follower dials other followers before any validator."""
+"""Time after startup during which a non-validator tries other non-validators before it
+dials any validator.
+"""
 STALE_S = 15.0
-"""A follower dials validators after this time without a new block, or after three
-empty-block periods if that is longer."""
+"""A non-validator dials its configured validators once its peers have reported no new
+block for this long, or for three empty block periods if that is longer.
+"""
 ISOLATED_S = 5.0
-"""A follower that has had no peer for this time dials any validator."""
+"""A non-validator that has had no peer for this long dials any validator whose endpoint
+it knows.
+"""
 YIELD_DIAL_S = 0.3
-"""Time that the node with the higher address waits for the other to dial first."""
+"""When two nodes should connect, the one with the higher address waits this long before
+dialling. This avoids duplicate connections, because the other node dials first.
+"""
 
 # Table sizes
 
 MAX_STRANGERS = 1_024
 """Maximum number of addresses whose penalties, bans or handshake rates are tracked. It
-exceeds the number of members that a network can have."""
+exceeds the number of validators and candidates that a network can have.
+"""
 MAX_LOGGED = 256
-"""Maximum number of distinct refusals that are remembered, so each is logged once."""
+"""Maximum number of distinct connection refusals that are remembered to avoid logging
+the same one twice.
+"""

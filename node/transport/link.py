@@ -1,14 +1,17 @@
-"""A WebSocket between two nodes: the sans-I/O core of `websockets` on a connection.
+"""A WebSocket connection between two nodes, built on the sans-I/O `websockets` core.
 
     link = Link.accept(request, server_name)           # from aiohttp's upgrade request
     link, response = await Link.dial(target, context, fingerprint, headers)
     link.on_read = ...                                 # called when bytes have arrived
     while (frame := link.next_frame()) is not None: ...
 
-Bytes are parsed only as frames are taken, so a peer whose rate is limited costs nothing
-while it waits. Nodes never fragment a message, and a message in single bytes costs its
-receiver a hundred times the sender's time. So the first fragment is a FrameError, and
-so is a message that arrives too slowly, which would hold its memory for ever.
+Received bytes are parsed only when `next_frame` is called, so a rate-limited peer costs
+no CPU time while it is paused.
+
+Two kinds of input raise FrameError. The first is a fragmented message. Nodes never send
+fragments, and one-byte fragments would cost the receiver a hundred times the sender's
+CPU time. The second is a message that arrives too slowly, because it could occupy its
+buffer indefinitely.
 
 Source: RFC 6455.
 """
@@ -40,8 +43,8 @@ from chandlery.node.transport.handshake import HandshakeRefused
 from chandlery.node.transport.settings import DialTarget
 
 PARSED_BYTES = 4_096
-"""Maximum number of bytes parsed in one step. Even if they consist of tiny frames,
-parsing takes only a few milliseconds.
+"""Maximum number of received bytes that are parsed in one step. The limit keeps a step
+to a few milliseconds, even if the bytes consist of many tiny WebSocket frames.
 """
 UPGRADE_HEADERS = "Connection", "Upgrade", "Sec-WebSocket-Key", "Sec-WebSocket-Version"
 
@@ -50,11 +53,13 @@ _quiet.setLevel(logging.ERROR)
 
 
 class CertificateMismatch(ConnectionError):
-    """The server's certificate is not the one that its node key signed."""
+    """The server's TLS certificate does not have the fingerprint that the server signed
+    with its node key during the handshake.
+    """
 
 
 def _ignore(_: int) -> None:
-    """Discard a read notification while the link has no reader."""
+    """Do nothing. This is the default for the `Link.on_read` callback."""
 
 
 class Link(asyncio.Protocol):
@@ -63,8 +68,8 @@ class Link(asyncio.Protocol):
     def __init__(
         self, core: Protocol, previous: asyncio.Protocol | None = None
     ) -> None:
-        """`previous` is the connection's former protocol, which is notified when the
-        connection is lost.
+        """`previous` is the asyncio protocol (aiohttp's) that handled the connection
+        before the WebSocket upgrade. It is notified when the connection is lost.
         """
         self._core = core
         self._previous = previous
@@ -72,13 +77,15 @@ class Link(asyncio.Protocol):
         self._unparsed: deque[memoryview] = deque()
         self._events: deque[Request | Response | Frame] = deque()
         self._unframed_bytes = 0
-        """Bytes that were parsed since the last complete frame."""
+        """The number of bytes parsed since the last complete WebSocket frame."""
         self._progress_timer: asyncio.TimerHandle | None = None
         self._is_too_slow = False
         self.reads = 0
         """The number of times that data was received."""
         self.on_read: Callable[[int], None] = _ignore
-        """Called with the number of new bytes, or with 0 if `next_frame` will raise."""
+        """A callback that receives the number of newly arrived bytes. It is called with
+        0 when an error is waiting to be raised by `next_frame`.
+        """
         self.lost = asyncio.Event()
 
     @staticmethod
@@ -192,8 +199,10 @@ class Link(asyncio.Protocol):
     # Receiving
 
     def next_frame(self) -> tuple[Opcode, bytes] | None:
-        """Return the next received frame, or None if there is none. Pings have already
-        been answered. Raises FrameError.
+        """Return the next received WebSocket frame, or None if there is none yet.
+        Raises FrameError.
+
+        The caller need not answer a ping frame, because the pong is sent automatically.
         """
         while not self._events:
             if self._is_too_slow:
@@ -244,7 +253,7 @@ class Link(asyncio.Protocol):
         else:
             self._transport.pause_reading()
 
-    # Sending; nothing is sent once the link is closing
+    # --- Sending. These methods do nothing once the connection is closing. ---
 
     @property
     def is_open(self) -> bool:
@@ -287,7 +296,9 @@ class Link(asyncio.Protocol):
                 self._core.send_close(CloseCode.GOING_AWAY, words)
                 self._flush()
             if timeout_s and not self._transport.is_closing():
-                self.set_reading(True)  # TLS waits for the other side's close message
+                # Resume reading, because a TLS shutdown waits for the peer's
+                # close_notify.
+                self.set_reading(True)
                 self._transport.close()
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self.lost.wait(), timeout_s)
@@ -297,7 +308,9 @@ class Link(asyncio.Protocol):
             self._release()
 
     def _release(self) -> None:
-        """Free the buffers now, because a node rarely runs the garbage collector."""
+        """Free the connection's buffers explicitly. Reference cycles would otherwise
+        keep them until the next garbage collection, which a node runs rarely.
+        """
         if self._progress_timer is not None:
             self._progress_timer.cancel()
         self._unparsed.clear()

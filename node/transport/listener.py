@@ -1,11 +1,15 @@
-"""Accepts connections, authenticates them, and passes peers to the mesh.
+"""Accepts inbound peer connections, authenticates them, and passes them to the
+connection manager (`Mesh`).
 
-Unauthenticated connections are kept cheap: their number is bounded (the oldest is
-closed), each has HANDSHAKE_TIMEOUT_S and MAX_UNAUTHENTICATED_BYTES from accept to
-authentication (`UnauthenticatedConnection`), headers and the single body are small,
-nothing is decompressed, and the WebSocket is created only after authentication. A
-refused client has CLOSE_TIMEOUT_S to disconnect. New connections are accepted at a
-limited rate, and wait for a token of their address (`HandshakeThrottle`).
+Several limits keep unauthenticated connections cheap:
+
+- Their number is bounded; at the limit, the oldest is closed.
+- Each must authenticate within HANDSHAKE_TIMEOUT_S and MAX_UNAUTHENTICATED_BYTES.
+- HTTP headers and bodies must be small, and nothing is decompressed.
+- The WebSocket is created only after authentication.
+- A refused client has CLOSE_TIMEOUT_S to disconnect.
+- New connections are rate-limited, both in total and per source address
+  (`HandshakeThrottle`).
 """
 
 import asyncio
@@ -49,14 +53,15 @@ from chandlery.node.transport.throttle import HandshakeThrottle
 
 
 class UnauthenticatedConnection(asyncio.BufferedProtocol):
-    """A protocol wrapper that limits a connection until it has authenticated.
+    """An asyncio protocol wrapper that limits a connection until the client has
+    authenticated.
 
-    `inner` is TLS, or HTTP if TLS is off. The event loop's TLS layer keeps reading
-    regardless of the application, even while it waits for a refused client to close, so
-    a client could make the node decrypt unlimited data. Bytes are therefore counted
-    between the socket and TLS. The connection is aborted when it exceeds
-    MAX_UNAUTHENTICATED_BYTES or HANDSHAKE_TIMEOUT_S. After authentication (`admit`),
-    TLS reads from the socket directly.
+    The connection is aborted if it exceeds MAX_UNAUTHENTICATED_BYTES or
+    HANDSHAKE_TIMEOUT_S. `inner` is the wrapped protocol: TLS, or HTTP if TLS is off.
+
+    Bytes are counted before they reach the TLS layer. That layer keeps reading even
+    when the application has stopped, so a client could otherwise make the node decrypt
+    unlimited data. After authentication, `admit` removes this wrapper.
     """
 
     def __init__(
@@ -66,7 +71,7 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
         on_end: Callable[[str], None],
     ) -> None:
         """`on_end` is called when the connection is authenticated, closed or aborted.
-        It receives the reason for an abort.
+        Its argument is the reason for an abort, or "" otherwise.
         """
         self.address = address
         self._inner = inner
@@ -107,7 +112,10 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
             self._transport.abort()
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return a buffer one byte larger than the client's remaining allowance."""
+        """Return a receive buffer for the bytes that the client may still send before
+        authenticating. One extra byte is included, to detect a client that exceeds the
+        limit.
+        """
         return memoryview(self._buffer)[: self._left + 1]
 
     def buffer_updated(self, nbytes: int) -> None:
@@ -133,7 +141,8 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._end()
         self._inner.connection_lost(exc)
-        # aiohttp's error for a bad request would keep these in a reference cycle.
+        # Drop the references to the transport, protocol and buffer. After a bad
+        # request, aiohttp's exception would keep them alive in a reference cycle.
         self._transport, self._inner = None, asyncio.Protocol()
         self._buffer = bytearray()
 
@@ -142,20 +151,24 @@ log = logging.getLogger(__name__)
 
 
 class Gate(Protocol):
-    """The part of the mesh that the listener uses."""
+    """The methods of the connection manager (`Mesh`) that the listener uses."""
 
     settings: MeshSettings
 
     def validate_member(self, address: Address) -> None:
-        """Raises HandshakeRefused if the address may not be a peer now."""
+        """Raise HandshakeRefused if the node with this address is not allowed to
+        connect, or is banned.
+        """
         ...
 
     def validate_inbound(self, address: Address, is_spare: bool) -> None:
-        """Raise HandshakeRefused if the connection is a duplicate or has no slot."""
+        """Raise HandshakeRefused if this peer is already connected, or if the
+        connection limit has been reached.
+        """
         ...
 
     def on_refused(self, who: str, refusal: HandshakeRefused) -> None:
-        """Count a refusal, and log the first one of each kind."""
+        """Count a refused connection, and log the first refusal of each kind."""
         ...
 
 
@@ -215,7 +228,8 @@ class Listener:
                 + remedy(error, "stop what uses the port, or set p2p.port")
             ) from error
         self._socket.setblocking(False)
-        if sys.platform == "linux":  # other systems use their own default
+        # Limit SYN-ACK retransmissions on Linux. Other systems keep their default.
+        if sys.platform == "linux":
             self._socket.setsockopt(
                 socket.IPPROTO_TCP, socket.TCP_SYNCNT, limits.SYN_ACK_RETRIES
             )
@@ -223,8 +237,9 @@ class Listener:
         self._accepting = asyncio.ensure_future(self._accept(self._socket))
 
     async def stop(self) -> None:
-        """Stop accepting and close unauthenticated connections; the mesh closes
-        peers."""
+        """Stop accepting connections, and close those that are not authenticated.
+        Authenticated peers are closed by `Mesh.stop`.
+        """
         if self._socket is None:
             return
         self._accepting.cancel()
@@ -267,7 +282,9 @@ class Listener:
         self._gate.on_refused(address, HandshakeRefused("it connects too often"))
 
     async def _connect(self, raw: socket.socket, address: str) -> None:
-        """Establish TLS, then hand over to HTTP."""
+        """Run the TLS handshake on an accepted socket, and then pass the connection to
+        the HTTP server.
+        """
         self._make_room(address)
         loop = asyncio.get_running_loop()
         http = self._server()
@@ -289,14 +306,17 @@ class Listener:
             connection.cut(f"no TLS: {type(error).__name__}")
 
     def _forget(self, http: object, reason: str) -> None:
-        """Stop tracking a connection, and count a refusal if there is a reason."""
+        """Remove a connection from the table of unauthenticated connections. If
+        `reason` is not empty, count the connection as refused for that reason.
+        """
         connection = self._unauthenticated.pop(http, None)
         if connection is not None and reason:
             self._gate.on_refused(connection.address, HandshakeRefused(reason))
 
     def _make_room(self, address: str) -> None:
-        """Close the oldest unauthenticated connection if there are too many, of one
-        address or in total."""
+        """Close the oldest unauthenticated connection if a limit has been reached,
+        either the limit for this source address or the overall limit.
+        """
         waiting = list(self._unauthenticated.values())
         same = [connection for connection in waiting if connection.address == address]
         if len(same) >= limits.MAX_UNAUTHENTICATED_PER_ADDRESS:
@@ -318,8 +338,9 @@ class Listener:
             gone = HandshakeRefused("it hung up in the middle", is_permanent=False)
             return self._refuse(connection, gone)
         except HandshakeRefused as error:
-            # A variable would keep this frame alive, and with it the connection and
-            # its buffers, until the next garbage collection.
+            # Do not store the exception in a variable that outlives this block. Its
+            # traceback would form a reference cycle that keeps the connection's buffers
+            # in memory until the next garbage collection.
             return self._refuse(connection, error)
 
     def _refuse(
@@ -365,16 +386,20 @@ class Listener:
             if time.monotonic() - began_s < limits.EARLY_DISCONNECT_S:
                 bucket = self._throttle.buckets[connection.address]
                 bucket.spend(rate_limits.EARLY_DISCONNECT_COST)
-            # Otherwise TLS would keep reading until it receives a close message.
+            # Abort the socket. Otherwise the TLS layer would keep reading from it until
+            # the peer sends a close_notify.
             connection.cut("")
-        return web.Response()  # never sent, because the connection has ended
+        # aiohttp requires a response, but the connection has ended, so it is never
+        # sent.
+        return web.Response()
 
 
 def _refusal(refusal: HandshakeRefused) -> web.Response:
     status = 403 if refusal.is_permanent else 409
     text = str(refusal)[: limits.MAX_REFUSAL_BYTES]
     response = web.Response(status=status, text=text)
-    if isinstance(refusal, Full):  # A client would retry status 409 immediately.
+    # Answer 503 instead of 409, because clients retry immediately after a 409.
+    if isinstance(refusal, Full):
         response.set_status(503)
         response.headers[OTHERS] = " ".join(refusal.others)
     response.force_close()

@@ -80,12 +80,16 @@ _VALUE = re.compile(r"0x[0-9a-fA-F]+|\b\d[\d.,:]*")
 
 
 def kind_of(reason: str) -> str:
-    """Strip the values from a reason, to keep the cardinality of metric labels low."""
+    """Turn an error message into a metric label by removing its details and numbers, so
+    that the number of distinct labels stays small.
+    """
     return _VALUE.sub("N", reason.partition(": ")[0])
 
 
 class MeshCounters:
-    """Counters of messages and bytes by message class, and of refusals by reason."""
+    """Counters of peer messages and bytes by message type, and of refused connections
+    by reason.
+    """
 
     def __init__(self) -> None:
         self.messages_sent: Counter[str] = Counter()
@@ -96,7 +100,9 @@ class MeshCounters:
         self._told: dict[tuple[str, str], None] = {}
 
     def sent(self, message: WireMessage, size: int, copies: int) -> None:
-        """Count a message that was queued for `copies` peers."""
+        """Count an outgoing message. `copies` is the number of peers for which it was
+        queued.
+        """
         kind = type(message).__name__
         self.messages_sent[kind] += copies
         self.bytes_sent[kind] += size * copies
@@ -108,8 +114,9 @@ class MeshCounters:
         self.bytes_received[kind] += size
 
     def refused(self, kind: str, details: str = "") -> bool:
-        """Count a refusal or misbehaviour by kind. Return True if the details are new
-        and should be logged.
+        """Count a refused connection or a peer's misbehaviour under the label `kind`.
+        Return True if this `kind` and `details` have not been seen before and should be
+        logged.
         """
         if kind not in self.refusals and len(self.refusals) >= MAX_LOGGED:
             kind = details = "other"
@@ -133,13 +140,17 @@ class MeshCounters:
 
 
 class Recurrence:
-    """Detects an event that recurs for a peer, such as a replaced connection."""
+    """Detects when an event, such as a replaced connection, happens repeatedly for the
+    same peer.
+    """
 
     def __init__(self) -> None:
         self.at_s: dict[Address, deque[float]] = {}
 
     def note(self, address: Address) -> None:
-        """Record an occurrence for a peer, and drop peers with no recent occurrence."""
+        """Record that the event happened for this peer. Forget the peers for which it
+        has not happened within CONTESTED_S seconds.
+        """
         now_s, recent = time.monotonic(), self.at_s
         for other in [a for a in recent if now_s - recent[a][-1] > limits.CONTESTED_S]:
             del recent[other]
@@ -147,8 +158,8 @@ class Recurrence:
         recent.setdefault(address, deque(maxlen=most)).append(now_s)
 
     def is_often(self, address: Address) -> bool:
-        """Return whether the event occurred CONTESTED_REPLACEMENTS times within the
-        last CONTESTED_S seconds.
+        """Return whether the tracked event happened for this peer at least
+        CONTESTED_REPLACEMENTS times within the last CONTESTED_S seconds.
         """
         now_s = time.monotonic()
         times_s = self.at_s.get(address, ())
@@ -157,7 +168,9 @@ class Recurrence:
 
 
 INVITATIONS_POLL_S = 1.0
-"""Interval at which a running node looks for changed invitations."""
+"""Interval at which a running node checks whether the operator has changed the lists of
+invited and revoked peers.
+"""
 
 NO_ENDPOINT = "it announces no endpoint: its owner must set [p2p] address in node.toml"
 
@@ -173,16 +186,19 @@ class PeerDetails:
     round_trip_ms: int | None = None
     """The round-trip time between this node and the peer."""
     round_trips_ms: Mapping[Address, int] = field(default_factory=dict)
-    """The round-trip times that the peer reports to its own peers."""
+    """The round-trip times from the peer to other nodes, as reported by the peer."""
     is_doubled: bool = False
-    """Whether two nodes use the peer's key and keep replacing each other's connection.
+    """Whether two different nodes appear to use this peer's key. The sign is that its
+    connection keeps being replaced by a new one.
     """
     unreachable: str = ""
     """The reason why the peer could not be dialled."""
 
 
 class Mesh:
-    """Implements `node.driver.ports.Network`; see the module's docstring."""
+    """Manages all of a node's peer connections. It implements
+    `node.driver.ports.Network`; the module's docstring shows its use.
+    """
 
     def __init__(
         self,
@@ -194,8 +210,9 @@ class Mesh:
         invited: Callable[[], Iterable[Address]] = tuple,
         revoked: Callable[[], Iterable[Address]] = tuple,
     ) -> None:
-        """`invited` and `revoked` return the nodes whose invitations the operator has
-        granted and revoked. They are called per inbound handshake and once a second.
+        """`invited` returns the nodes that the operator has invited to connect, and
+        `revoked` returns those whose invitation was withdrawn. Both are called for
+        every inbound handshake and once a second.
         """
         self.settings = MeshSettings.of(config, signer.address)
         self.count = MeshCounters()
@@ -209,7 +226,9 @@ class Mesh:
         self._poll: asyncio.TimerHandle | None = None
         self._peers: dict[Address, Peer] = {}
         self.book = AddressBook()
-        """The announced endpoints of other nodes, which the driver fills in."""
+        """The endpoints that other nodes have announced.
+        `node.driver.links.PeerExchange` adds the entries.
+        """
         self.book.on_change = self._on_known
         block_period_s = genesis.consensus.empty_block_period_ms / 1000
         self.slots = FollowerSlots(
@@ -247,7 +266,9 @@ class Mesh:
         return self._listener.connections
 
     async def start(self, inbox: Inbox) -> None:
-        """Listen and dial; the inbox is called on this loop. Raises MeshError."""
+        """Start listening and dialling. Peers' messages are delivered to `inbox` on the
+        current event loop. Raises MeshError.
+        """
         self._inbox = inbox
         await self._listener.start()
         self._poll_invitations()
@@ -264,7 +285,7 @@ class Mesh:
         await self._listener.stop()
         self._inbox = None
 
-    # Network
+    # --- Methods of the `node.driver.ports.Network` interface ---
 
     def send(self, peer: Address, message: WireMessage) -> None:
         connected = self._peers.get(peer)
@@ -291,7 +312,9 @@ class Mesh:
         ]
 
     def peer_details(self) -> dict[Address, PeerDetails]:
-        """Return details of peers that are connected, unreachable or share a key."""
+        """Return diagnostic details for each peer that is connected, could not be
+        dialled, or appears to share its key with another node.
+        """
         found = {}
         for address in {**self._peers, **self._dial_failures, **self._replaced.at_s}:
             peer = self._peers.get(address)
@@ -313,7 +336,9 @@ class Mesh:
         return found
 
     def _trips(self) -> dict[str, int]:
-        """Return the round-trip times to members, keyed by address prefix."""
+        """Return this node's round-trip times to the connected validators and
+        candidates, keyed by the first 8 hex digits of their addresses.
+        """
         measured = [self._peers.get(a) for a in sorted(self._admission.members)]
         return {
             peer.address.hex()[:8]: peer.round_trip_ms
@@ -338,7 +363,9 @@ class Mesh:
         self._on_known()
 
     def _poll_invitations(self) -> None:
-        """Apply the operator's changes of the invitations to the running node."""
+        """Reload the operator's lists of invited and revoked peers, and schedule the
+        next reload.
+        """
         self._read_invitations()
         loop = asyncio.get_running_loop()
         self._poll = loop.call_later(INVITATIONS_POLL_S, self._poll_invitations)
@@ -355,7 +382,9 @@ class Mesh:
                 self._remove(peer, reason)
 
     def on_wasted(self, peer: Address, transactions: int) -> None:
-        """Charge an inbound follower for its transactions that the pool refused."""
+        """Charge a peer's burst rate limit for transactions that it sent and the pool
+        refused. Only non-validators that connected to this node have that limit.
+        """
         if connected := self._peers.get(peer):
             connected.charge_burst(transactions * rate_limits.REFUSED_COST)
 
@@ -363,10 +392,12 @@ class Mesh:
         """Return message and byte counts by kind, named as in `node.metrics`."""
         return self.count.families()
 
-    # Callbacks of listener and dialer
+    # --- Callbacks for `Listener` and `Dialer` ---
 
     def validate_member(self, address: Address) -> None:
-        """Raises HandshakeRefused if the address may not be a peer now."""
+        """Raise HandshakeRefused if the node with this address is not allowed to
+        connect, or is banned.
+        """
         self._read_invitations()
         if not self._admission.may_connect(address):
             raise HandshakeRefused(
@@ -378,7 +409,9 @@ class Mesh:
             raise HandshakeRefused(text, kind="banned")
 
     def validate_inbound(self, address: Address, is_spare: bool = False) -> None:
-        """Raise HandshakeRefused if the connection is a duplicate or has no slot."""
+        """Raise HandshakeRefused if this peer is already connected, or if the
+        connection limit has been reached.
+        """
         current = self._peers.get(address)
         if current is None:
             self.slots.validate(address, is_spare, time.monotonic())
@@ -386,12 +419,14 @@ class Mesh:
             raise HandshakeRefused("connected already", is_permanent=False)
 
     def on_refused(self, who: str, refusal: HandshakeRefused) -> None:
-        """Count a refusal; log each kind once."""
+        """Count a refused inbound connection. Log a permanent refusal the first time
+        that its kind occurs.
+        """
         if self.count.refused(refusal.kind) and refusal.is_permanent:
             log.warning("refused a connection from %s: %s", who, str(refusal))
 
     async def wait_wanted(self, address: Address) -> None:
-        """Return when the peer may be dialled and is not connected."""
+        """Wait until the peer may be dialled and is not already connected."""
 
         while True:
             is_there = address in self._peers or not self._admission.may_dial(address)
@@ -403,23 +438,27 @@ class Mesh:
                 return
 
     async def next_server(self) -> DialTarget:
-        """Wait for a node that a follower should dial in addition to its peer list."""
+        """Wait until this non-validator node should dial a node in addition to its
+        configured peers, and return that node.
+        """
         while (found := self.slots.next_server(time.monotonic())) is None:
             await self._until_changed()
         return found
 
     def endpoints(self, target: DialTarget) -> list[DialTarget]:
-        """Return the peer's known endpoints, the most likely first."""
+        """Return the peer's known endpoints, in the order in which to try them."""
         return endpoints_of(self.book, target)
 
     def on_full(self, target: DialTarget, others: list[str]) -> None:
-        """Handle a refusal by a full peer, which suggests `others` instead."""
+        """Handle a refusal by a peer that has reached its connection limit. `others`
+        lists the nodes that the peer suggests dialling instead.
+        """
         self.slots.on_offers(target, others)
         self.on_dial_failed(target, "it has no free slot for another follower", "full")
         self._notify()
 
     def on_dial_failed(self, target: DialTarget, reason: str, kind: str) -> None:
-        """Count a failed attempt; log each reason once for a peer."""
+        """Count a failed attempt to dial a peer. Log each reason only once per peer."""
         text = f"0x{target.address.hex()} at {target.endpoint}: {reason}"
         self._dial_failures[target.address] = f"{target.endpoint}: {reason}"
         if self.count.refused(f"cannot connect: {kind}", text):
@@ -442,7 +481,9 @@ class Mesh:
                 not peer.ended_by
                 and time.monotonic() - began_s < limits.EARLY_DISCONNECT_S
             ):
-                # The peer may have preferred another node that uses our key.
+                # The peer closed the connection almost immediately. If that keeps
+                # happening, another node is probably using this node's key and
+                # replacing its connections.
                 self._cut_short.note(peer.address)
         except FrameError as error:
             reason = str(error)
@@ -459,7 +500,7 @@ class Mesh:
     def _adopt(self, peer: Peer) -> bool:
         if self._admission.is_revoked(
             peer.address
-        ):  # The invitation was revoked during the handshake.
+        ):  # The operator revoked this peer's invitation during the handshake.
             return False
         current = self._peers.get(peer.address)
         if current is not None:
@@ -484,7 +525,10 @@ class Mesh:
         return peer.inbound and not self._admission.is_member(peer.address)
 
     def _on_known(self) -> None:
-        """Start dialling members after the membership or the address book changed."""
+        """Start dialling the validators and candidates whose endpoints are known.
+
+        This is called when the validator set or the known endpoints change.
+        """
         if self._inbox is not None:
             for address in sorted(self._admission.members - {self._signer.address}):
                 if self.book.get(address, RecordKind.PEERS) and not self.slots.follows:
@@ -492,8 +536,10 @@ class Mesh:
         self._notify()
 
     async def _until_changed(self) -> None:
-        """Wait for a change of peers or membership. A follower waits at most a second,
-        because its choice of peers also depends on time.
+        """Wait until the connected peers or the validator set change.
+
+        A non-validator waits at most a second, because its choice of peers to dial also
+        depends on timeouts.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(1 if self.slots.follows else None):
@@ -528,11 +574,13 @@ class Mesh:
     def _on_data(
         self, peer: Peer, intake: ConsensusIntake, data: bytes
     ) -> Iterator[int]:
-        """Decode one WebSocket message, deliver its frames and yield the cost of each.
+        """Decode one WebSocket message and deliver its frames. Yield each frame's cost
+        in rate limit tokens.
 
-        Only validators send consensus messages, so a follower's are not decoded. If the
-        peer is a validator that this node does not know of yet, this node is behind and
-        will get the blocks by sync.
+        Consensus messages from an inbound peer that is not a validator or candidate are
+        skipped without decoding. That is safe even if the peer became a validator in a
+        block that this node lacks: this node then gets the missing blocks through block
+        sync.
         """
         for item in decode(
             data, pass_over if peer.is_inbound_follower else intake.decode
@@ -548,7 +596,8 @@ class Mesh:
             if isinstance(message, Status):
                 peer.height = message.height
                 self.slots.on_height(message.height, time.monotonic())
-            # Prepares arrive more often than status messages.
+            # Also update the peer's height from its PREPARE votes, which arrive more
+            # often than its status messages.
             elif isinstance(message, PrepareMessage):
                 vote = message.signed
                 if vote.author == peer.address:
@@ -560,7 +609,9 @@ class Mesh:
             yield item.cost
 
     def _in_parts(self, peer: Peer, raws: tuple[bytes, ...]) -> Iterator[int]:
-        """Deliver a transaction batch in chunks, between which reading can pause."""
+        """Deliver a peer's transaction batch in chunks. Yield after each chunk, so that
+        the caller can pause if the peer exceeds its rate limit.
+        """
         for at in range(0, len(raws), rate_limits.TRANSACTIONS_PER_CHUNK):
             inbox = self._inbox_for(peer)
             if inbox is None:
@@ -571,11 +622,15 @@ class Mesh:
             yield 0
 
     def _inbox_for(self, peer: Peer) -> Inbox | None:
-        """Return the inbox, or None if this connection was closed or replaced."""
+        """Return the handler to which this peer's messages are delivered, or None if
+        the peer's connection has been closed or replaced.
+        """
         return self._inbox if self._peers.get(peer.address) is peer else None
 
     def _enqueue(self, peers: Sequence[Peer], message: WireMessage) -> None:
-        """Queue a message for the peers whose wire version supports its type."""
+        """Queue a message for the given peers, skipping those whose protocol version is
+        too old for the message's type.
+        """
         if since := SINCE.get(type(message)):
             peers = [peer for peer in peers if peer.wire_version >= since]
         frame = encode(message)

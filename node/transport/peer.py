@@ -32,12 +32,18 @@ from chandlery.node.transport.frames import FrameError, FramePriority
 from chandlery.node.transport.link import Link
 
 INTRODUCTION = re.compile(rb"chandlery/([\w.+-]{1,32}) at ([0-9]{1,15})")
-"""The pong payload that carries a peer's version and Unix time in milliseconds."""
+"""The format of the WebSocket pong payload in which a peer announces its software
+version and its current Unix time in milliseconds.
+"""
 TRIPS = re.compile(rb"round trips( [0-9a-f]{8}:[0-9]{1,6}){1,8}")
-"""The pong payload that carries round-trip times in ms, keyed by address prefix."""
+"""The format of the WebSocket pong payload in which a peer reports its round-trip times
+to other nodes. Each entry is a node's address prefix and a time in milliseconds.
+"""
 VERSION = version("chandlery")
 EARLIER = "earlier"
-"""The version shown for a peer whose release does not announce one."""
+"""The placeholder that is shown as the software version of a peer whose release is too
+old to announce its version.
+"""
 
 
 class Peer:
@@ -60,7 +66,7 @@ class Peer:
         self.endpoint = endpoint
         self.inbound = inbound
         self.wire_version = wire_version
-        """The newest wire version that the peer understands."""
+        """The newest version of the peer protocol that this peer understands."""
         self.is_inbound_follower = False
         """Whether the peer dialled this node and is neither validator nor candidate."""
         self.height = 0
@@ -69,9 +75,13 @@ class Peer:
         self.round_trip_ms: int | None = None
         """The round-trip time to the peer, or None if it is unknown."""
         self.reported_rtts_ms: dict[str, int] = {}
-        """The peer's round-trip times to other nodes, keyed by address prefix."""
+        """The round-trip times from the peer to other nodes, as the peer reported them.
+        The keys are the first 8 hex digits of those nodes' addresses.
+        """
         self.trips_to_tell: Callable[[], dict[str, int]] = dict
-        """Returns this node's round-trip times to other nodes, to send to the peer."""
+        """A function that returns this node's round-trip times to other nodes, which
+        are periodically reported to the peer.
+        """
         self._asked = b"", 0.0
         """The payload and send time of the last ping."""
         self._trips_ms: deque[int] = deque(maxlen=limits.CLOCK_SAMPLES)
@@ -79,7 +89,9 @@ class Peer:
         self.ended_by = ""
         """The reason why this node closed the connection, or empty if it has not."""
         self.close_timeout_s = limits.CLOSE_TIMEOUT_S
-        """Timeout for a graceful close, which is 0 for a peer that misbehaved."""
+        """Seconds to wait for the connection to close gracefully. It is set to 0 if the
+        peer misbehaves.
+        """
         self._link = link
         self._queue: deque[bytes] = deque()
         self._bulk: deque[bytes] = deque()
@@ -88,10 +100,13 @@ class Peer:
         """The scheduled call that flushes the send queue."""
         self._is_reading = True
         self._costs: Iterator[int] = iter(())
-        """An iterator that processes the current message and yields each frame's cost.
+        """A generator for the WebSocket message that is being processed. Each step
+        delivers one frame and yields that frame's cost in rate limit tokens.
         """
         self._resuming: asyncio.Handle | None = None
-        """The scheduled call that resumes processing after a pause."""
+        """The scheduled call that resumes processing the peer's input after a rate
+        limit pause.
+        """
         self._end = asyncio.Event()
         self._frames = TokenBucket(rate_limits.FRAMES_PER_S, rate_limits.FRAMES_BURST)
         self._peak = TokenBucket(rate_limits.PEAK_PER_S, rate_limits.PEAK_BURST)
@@ -99,8 +114,8 @@ class Peer:
         self._too_fast_since_s: float | None = None
 
     def enqueue(self, frame: bytes, lane: FramePriority) -> bool:
-        """Queue a frame, or return False if it is dropped. A peer whose queue overflows
-        is disconnected.
+        """Queue a frame for sending, and return False if the frame is dropped instead.
+        If the send queue overflows, the peer is disconnected.
         """
         if self.ended_by:
             return False
@@ -136,11 +151,12 @@ class Peer:
             self._end.set()
 
     async def run(self, on_data: Callable[[bytes], Iterator[int]]) -> str:
-        """Read and write until either side closes; returns the reason. Then call
-        `close`.
+        """Serve the connection until either side closes it, and return the reason. The
+        caller must call `close` afterwards.
 
-        `on_data` takes one WebSocket message and yields the cost of each frame; its
-        FrameError ends the connection and is raised.
+        `on_data` processes one WebSocket message and yields each frame's cost in rate
+        limit tokens. If it raises FrameError, the connection ends and the error
+        propagates.
         """
         self._on_data = on_data
         self._fault = asyncio.get_running_loop().create_future()
@@ -153,7 +169,8 @@ class Peer:
         ]
         try:
             self._link.on_read = self._on_read
-            self._on_read(0)  # frames may have come with the handshake
+            # Process any frames that arrived together with the handshake.
+            self._on_read(0)
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in tasks:
                 if task.done():
@@ -172,7 +189,8 @@ class Peer:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            # Reference cycles would retain megabytes until the next garbage collection.
+            # Break the reference cycles, which would otherwise keep megabytes of
+            # buffers in memory until the next garbage collection.
             del self._on_data, self._fault, task, tasks
             self._costs = iter(())
 
@@ -191,16 +209,19 @@ class Peer:
         self._link.set_reading(False)
 
     def _process(self) -> None:
-        """Process received data. If that takes too long or the peer sends too fast,
-        stop reading and continue after a pause.
+        """Process the data received from the peer. After a bounded amount of work, or
+        if the peer exceeds a rate limit, stop reading and schedule a call to continue
+        later.
         """
         was_paused, self._resuming = self._resuming is not None, None
         try:
             wait_s = self._process_until_pause()
-        except Exception as error:  # An error ends only this connection.
+        # Pass the error to `run`, so that it ends only this connection.
+        except Exception as error:
             self._is_reading = False
             self._fault.set_exception(error)
-            self._link.set_reading(False)  # Megabytes of input may still be pending.
+            # Stop reading, so that further input from this peer is not buffered.
+            self._link.set_reading(False)
             return
         if wait_s is not None:
             self._pause(wait_s)
@@ -208,7 +229,9 @@ class Peer:
             self._link.set_reading(True)
 
     def _process_until_pause(self) -> float | None:
-        """Process frames; return the seconds to pause, or None if no input is left."""
+        """Process received frames until a pause is needed. Return the length of the
+        pause in seconds, or None if all input has been processed.
+        """
         spent = 0
         while True:
             for cost in self._costs:
@@ -227,7 +250,9 @@ class Peer:
                 return wait_s
 
     def _on_control(self, opcode: Opcode, data: bytes) -> float | None:
-        """Handle a WebSocket control frame and return the seconds to pause."""
+        """Handle a WebSocket ping, pong or close frame. Return the seconds for which to
+        pause reading, or None if the peer has closed the connection.
+        """
         if opcode is Opcode.CLOSE:
             self._is_reading = False
             self._fault.set_result(None)
@@ -239,7 +264,9 @@ class Peer:
         return self._charge_rate(rate_limits.PING_COST)
 
     async def _watch(self) -> None:
-        """Ping a silent peer. Raises ConnectionError if it stays silent."""
+        """Ping the peer whenever it has been silent for a while. Raise ConnectionError
+        if the peer does not respond.
+        """
         is_pinged = False
         while True:
             heard = self._link.reads
@@ -253,12 +280,16 @@ class Peer:
                 self._link.ping()
 
     def _charge_rate(self, cost: int) -> float:
-        """Charge the frame rate limit and return the seconds to pause. Raises
-        FrameError if the peer has exceeded the limit for longer than FLOOD_S.
+        """Take `cost` tokens from the peer's frame rate limit, and return the seconds
+        for which to pause reading.
+
+        Raises FrameError if the peer has exceeded the limit for longer than FLOOD_S.
         """
         wait_s = self._frames.spend(cost)
         if not wait_s:
-            # The flood timer resets only after the token bucket has recovered.
+            # Keep treating the peer as over its rate limit until its token bucket has
+            # recovered. Otherwise a flooding peer could avoid disconnection with short
+            # pauses.
             if self._too_fast_since_s is not None and self._frames.is_rested:
                 self._too_fast_since_s = None
             return 0.0
@@ -270,12 +301,18 @@ class Peer:
         return wait_s if wait_s > rate_limits.PAUSE_S else 0.0
 
     def charge_burst(self, cost: float) -> float:
-        """Charge an inbound follower's burst limit; return how long to pause."""
+        """Take `cost` tokens from the peer's burst rate limit, and return the seconds
+        for which to pause reading.
+
+        The limit applies only to non-validators that connected to this node.
+        """
         wait_s = self._peak.spend(cost) if self.is_inbound_follower else 0.0
         return wait_s if wait_s > rate_limits.PAUSE_S else 0.0
 
     async def _introduce(self) -> None:
-        """Periodically send the version and clock, and measure the round trip."""
+        """Periodically send the peer this node's software version and current time, and
+        ping it to measure the round-trip time.
+        """
         first_s = min(limits.INITIAL_PING_INTERVAL_S, limits.INTRODUCTION_S)
         for number in count(1):
             self._link.pong(f"chandlery/{VERSION} at {_wall_ms()}".encode())
@@ -291,7 +328,9 @@ class Peer:
                 self._link.pong(f"round trips {words}".encode())
 
     def _on_introduction(self, data: bytes) -> None:
-        """Handle a pong, which is either a ping response or an announcement."""
+        """Handle a WebSocket pong. It either answers this node's ping, or carries the
+        peer's version and time, or reports the peer's round-trip times.
+        """
         token, asked_s = self._asked
         if token and data == token:
             self._asked = b"", 0.0
@@ -299,7 +338,8 @@ class Peer:
             self.round_trip_ms = min(self._trips_ms)
         elif told := INTRODUCTION.fullmatch(data):
             self.version = told[1].decode()
-            # Network delay can only make the peer's clock appear behind, never ahead.
+            # Network delay makes the peer's clock appear further behind than it is, so
+            # `clock_ahead_ms` uses the largest of these samples.
             self._clock_offsets_ms.append(int(told[2]) - _wall_ms())
         elif TRIPS.fullmatch(data):
             words = [word.split(":") for word in data.decode().split()[2:]]

@@ -1,4 +1,4 @@
-"""Parses and validates the mesh's settings from `[p2p]`."""
+"""Parses and validates the peer-to-peer settings (`[p2p]` in node.toml)."""
 
 import logging
 import os
@@ -12,14 +12,18 @@ from chandlery.node.primitives.types import Address, address
 
 
 class MeshError(Exception):
-    """The mesh cannot start with these settings. The message says what to change."""
+    """The peer-to-peer network cannot start with these settings. The message says what
+    to change.
+    """
 
     exit_code = 2
 
 
 @dataclass(frozen=True, slots=True)
 class DialTarget:
-    """A peer on the operator's list; its key must match `address`."""
+    """A peer to dial. The node that answers at `host` and `port` must prove that it
+    holds the key of `address`.
+    """
 
     address: Address
     host: str
@@ -34,8 +38,9 @@ class DialTarget:
 
 @dataclass(frozen=True, slots=True)
 class MeshSettings:
-    """The listening address, the peers to dial, and the observers allowed to
-    connect."""
+    """The peer-to-peer settings: the address to listen on, the peers to dial, and the
+    non-validators (`observers`) that are allowed to connect.
+    """
 
     host: str
     port: int
@@ -45,12 +50,15 @@ class MeshSettings:
     max_peers: int
     max_followers: int
     agent: str = ""
-    """The agent string sent in the WebSocket upgrade; empty means AGENT."""
+    """The value of the User-Agent and Server headers in the WebSocket upgrade. If it is
+    empty, `handshake.AGENT` is used.
+    """
 
     @classmethod
     def of(cls, config: P2pConfig, own: Address) -> "MeshSettings":
-        """Parse the configuration, without entries for the node itself. Raises
-        MeshError."""
+        """Parse the `[p2p]` configuration. A peer entry with this node's own address is
+        skipped. Raises MeshError.
+        """
         targets = {target.address: target for target in map(parse_peer, config.peers)}
         targets.pop(own, None)
         return cls(
@@ -155,7 +163,8 @@ class AddressFile:
             return False
         lines = read_text(self.path, MAX_BYTES).splitlines()
         kept = [x for x in lines if address.hex() not in x.partition("#")[0].lower()]
-        # The running node must never see a partly written file.
+        # Write a temporary file and rename it, so that the running node never reads a
+        # partly written file.
         fresh = self.path.with_name(f"{self.path.name}.new")
         fresh.write_text("".join(f"{line}\n" for line in kept), encoding="utf-8")
         fresh.replace(self.path)
@@ -163,10 +172,12 @@ class AddressFile:
 
 
 class Invitations(AddressFile):
-    """The nodes that an operator has invited, in the file `invited`.
+    """The nodes that the operator has invited to connect, which are listed in the file
+    `invited`.
 
-    Former validators, configured observers and anybody on an open network may follow
-    without being listed there. Withdrawn invitations are therefore recorded in a second
+    Removing a node from that file is not always enough to exclude it: former
+    validators, configured observers and all nodes of an open network may connect
+    without an invitation. Withdrawn invitations are therefore also recorded in a second
     file, `revoked`.
     """
 
@@ -187,6 +198,8 @@ class Invitations(AddressFile):
         """Revoke a node's invitation; return False if it was already revoked. Raises
         Unreadable.
         """
-        self.read()  # A damaged file is reported before anything is changed.
+        # Raise Unreadable now if the `invited` file is damaged, before either file is
+        # changed.
+        self.read()
         is_new = self._revoked.add(address)
         return self.remove(address) or is_new

@@ -1,12 +1,13 @@
 """Rate-limits inbound handshakes per source address.
 
 Each accepted connection takes a token from its address's bucket before anything is
-read. A peer that authenticates is refunded the tokens of both its connections, so only
-addresses whose connections fail to authenticate run out of tokens.
+read. A handshake uses two connections: one for the hello request and one for the
+WebSocket. A peer that authenticates gets both tokens back, so only addresses whose
+connections fail to authenticate run out of tokens.
 
-Queued connections are served newest first. A peer's second connection immediately
-follows its hello, so it overtakes the hellos of other peers, and its refund admits
-them. Many honest nodes behind one NAT router are therefore not throttled like a flood.
+Queued connections are served newest first. A peer's second connection therefore
+overtakes the queued first connections of other peers, and its refund lets those
+proceed. As a result, many honest nodes behind one NAT router can all connect.
 """
 
 import asyncio
@@ -19,7 +20,9 @@ from chandlery.common.timing import Buckets
 from chandlery.node.transport import limits, rate_limits
 
 EXPIRY_INTERVAL_S = 0.25
-"""Longest time between two checks for connections that have waited too long."""
+"""Maximum interval between checks for queued connections that have exceeded
+HANDSHAKE_QUEUE_TIMEOUT_S.
+"""
 
 
 class HandshakeThrottle:
@@ -30,7 +33,10 @@ class HandshakeThrottle:
         on_admitted: Callable[[socket.socket, str], None],
         on_expired: Callable[[str], None],
     ) -> None:
-        """`on_expired` gets the address of each connection that waited too long."""
+        """`on_admitted` is called with each connection that may proceed. `on_expired`
+        is called with the source address of each connection that was closed after
+        waiting too long.
+        """
         self._on_admitted = on_admitted
         self._on_expired = on_expired
         self.buckets = Buckets(
@@ -52,7 +58,9 @@ class HandshakeThrottle:
         return address not in self._queues
 
     def on_authenticated(self, address: str) -> None:
-        """Refund the tokens of a connection and of its hello."""
+        """Refund two rate limit tokens to the source address of a peer that has
+        authenticated, one for each of the two connections that its handshake used.
+        """
         self.buckets[address].spend(-2)
         if address in self._timers:
             self._timers[address].cancel()
