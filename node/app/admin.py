@@ -33,7 +33,9 @@ class AdminServer:
         collector: NodeCollector,
         allowed_hosts: Iterable[str] = (),
     ) -> None:
-        """`allowed_hosts` lists additional host names to accept, as for JSON-RPC."""
+        """`allowed_hosts` lists the names that are accepted in a request's Host header,
+        in addition to localhost and IP addresses.
+        """
         self._config = config
         self._status = status
         self._collector = collector

@@ -1,4 +1,6 @@
-"""A running node's chain, behind the interface that JSON-RPC reads."""
+"""Gives the JSON-RPC server access to a running node's blocks, state and transaction
+pool.
+"""
 
 import asyncio
 import logging
@@ -47,10 +49,15 @@ from chandlery.node.txpool.pool import TxPool
 
 MAX_RECENT_BYTES = 64 << 20
 MAX_OLD_BYTES = 16 << 20
-"""Blocks read from disk have their own cache, so that scans do not evict new ones."""
+"""Size limit of the cache of old blocks that were read from disk. That cache is
+separate from the cache of new blocks, so that scanning history does not evict the new
+blocks.
+"""
 MAX_RECENT_BLOCKS = 1_024
 BLOCK_BYTES = 2_400
-"""Memory that an empty block takes, mostly for the objects of its header fields."""
+"""Estimated memory use of a cached block with no transactions. Most of it is the Python
+objects of the header's fields.
+"""
 ITEM_BYTES = 48
 """Memory overhead of each transaction or receipt, in addition to its bytes."""
 
@@ -58,8 +65,9 @@ ITEM_BYTES = 48
 class RecentBlocks:
     """A thread-safe cache of recently committed or read blocks, with their receipts.
 
-    It is limited by bytes, because a block may contain one order or a thousand, and by
-    count, because empty blocks are cheap to read again.
+    The cache is limited by total size, because blocks vary widely in size. It is also
+    limited by count, so that it does not fill with empty blocks, which are cheap to
+    read again.
     """
 
     def __init__(self, max_bytes: int = MAX_RECENT_BYTES) -> None:
@@ -74,13 +82,16 @@ class RecentBlocks:
         return found[0] if found else None
 
     def put(self, head: BlockAndReceipts) -> None:
-        """Cache a block. A block above the byte limit evicts all others."""
+        """Add a block to the cache. A block that alone exceeds the size limit is still
+        cached, and evicts all others.
+        """
         number = head.block.header.number
         size = _size(head)
         with self._lock:
             if number in self._heads:
                 return
-            # The other fields of a FinalBlock are dropped, since the store has them.
+            # Cache only the block and its receipts. `head` may be a FinalBlock with
+            # more fields, but those can be read from the block store.
             self._heads[number] = BlockAndReceipts(head.block, head.receipts), size
             self._bytes += size
             while len(self._heads) > 1 and (
@@ -102,20 +113,29 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 MAX_PENDING_BYTES = 1_000_000
-"""Maximum size of the pending block, which is only a guess at the next proposal."""
+"""Maximum total size of the transactions in the block that JSON-RPC returns for the
+"pending" tag. That block is only a prediction of the next one, so it need not be
+complete.
+"""
 
 MAX_PUBLIC_NODES = 256
 
 READER_THREADS = 4
-"""Maximum number of concurrent calls and reads of one old block or state."""
+"""Number of threads for blocking JSON-RPC work, such as `eth_call` and reading a single
+old block or state.
+"""
 SCAN_THREADS = 2
-"""Maximum number of concurrent log scans, traces and proofs of old states."""
+"""Number of threads for long-running JSON-RPC work: log searches, traces, and proofs of
+old states.
+"""
 MAX_SCAN_WAIT_S = 20.0
-"""A scan that has waited longer for a thread is refused."""
+"""Maximum time for which a long-running request, such as a log search or trace, may
+wait for a free thread. After that, the request is refused.
+"""
 
 
 class NodeChain(Chain):
-    """A node's chain, which reads blocks from the driver's store."""
+    """The `Chain` interface that JSON-RPC uses, implemented for a running node."""
 
     def __init__(
         self,
@@ -140,9 +160,13 @@ class NodeChain(Chain):
         self._peer_details = peer_details
         self.certificate_days_left: Callable[[], float | None] = lambda: None
         self.why_silent = ""
-        """Why this validator does not sign, if the driver does not know the reason."""
+        """A reason why this validator is not signing. If it is not empty, the status
+        shows it instead of the reason that consensus reports.
+        """
         self.why_not_public = ""
-        """The reason why the configured public port is closed."""
+        """The reason why the configured public JSON-RPC port could not be opened, or ""
+        if there is no such problem.
+        """
         self._store: BlockStore = driver.store
         self._readers = ThreadPoolExecutor(
             READER_THREADS, "reader", name_thread, ("reader",)
@@ -156,8 +180,9 @@ class NodeChain(Chain):
         self.heads, self.admitted = driver.heads, driver.admitted
         self._pending_turn = asyncio.Lock()
         self._pending: tuple[object, Pending] | None = None
-        """The cached pending block, with the environment and hashes that it was built
-        from.
+        """A cache of the block that JSON-RPC returns for the "pending" tag, as (key,
+        block). The key consists of the block environment and the transaction hashes
+        from which the block was built.
         """
 
     def stop(self) -> None:
@@ -192,7 +217,9 @@ class NodeChain(Chain):
         return self._driver.head.header
 
     def next_env(self) -> BlockEnv:
-        """Return the next block's environment, as if this node were the proposer."""
+        """Return the execution environment of the next block (timestamp, base fee,
+        coinbase and so on), as if this node were its proposer.
+        """
         head = self.head
         timestamp = max(head.timestamp, self._clock.wall_s())
         return BlockEnv.after(head, self.rules, timestamp=timestamp, coinbase=self._own)
@@ -329,7 +356,9 @@ class NodeChain(Chain):
             self._peer_details(),
         )
         for row in status["validators"]:
-            # An older build of the native executor may lack newer forks.
+            # For this node, report the peer protocol version that it actually
+            # advertises. That version is lower if the installed native executor lacks
+            # newer hard forks.
             if row["self"]:
                 row["wire_version"] = wire_version_with(self.executor.newest_fork)
         disk = self._disk.status() if self._disk else None
@@ -378,7 +407,9 @@ class NodeChain(Chain):
             return ()
         header = self.stored_header(number)
         if header is None and isinstance(self._store, SqliteBlockStore):
-            # Pruning keeps every block that changed the validator set.
+            # The block was pruned, so use the newest earlier block that is still
+            # stored. Both have the same validators, because blocks that change the
+            # validator set are never pruned.
             header = self._store.header_up_to(number)
         if header is None:
             return ()

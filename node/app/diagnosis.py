@@ -18,7 +18,8 @@ from chandlery.node.chain.changes import Change
 
 Status = dict[str, Any]
 
-# Subjects of findings, or their beginnings, that the log needs to recognise.
+# Identifiers of diagnosed problems, or prefixes of such identifiers. `watches.py` uses
+# them to decide when a logged warning can be cleared.
 MISSING = "missing: "
 CLOCK = "the clock of "
 LEFT_BEHIND = "left behind at block "
@@ -31,15 +32,18 @@ DISK_FILLING = "the disk will be full soon"
 CERTIFICATE = "the public certificate"
 
 CLOCK_OFF_S = 5.0
-"""Clock offset that counts as a fault. Blocks are refused beyond `max_clock_drift_s`.
+"""A clock that differs from the validators' median by more than this is reported as a
+fault. Blocks are not refused until the difference exceeds `max_clock_drift_s`.
 """
 CLOCK_REMARKED_S = 2.0
-"""Clock offset that is worth a remark. It is harmless, but drift tends to grow."""
+"""A clock that differs from the validators' median by more than this is mentioned, but
+not as a fault. The difference is still harmless, but clock drift tends to grow.
+"""
 
 
 def clock_offset_s(status: Status) -> float:
-    """Return how far this machine's clock is ahead of the median of the validators'
-    clocks, which determine the valid block timestamps.
+    """Return how many seconds this machine's clock is ahead of the median of the
+    validators' clocks.
     """
     return -median_low([0.0, *_ahead_s(status).values()])
 
@@ -47,11 +51,13 @@ def clock_offset_s(status: Status) -> float:
 def clocks_off(
     status: Status, least_s: float = CLOCK_OFF_S, most_s: float = inf
 ) -> Iterator[tuple[str, str]]:
-    """Yield (subject, sentence) for each clock whose offset is above `least_s` and at
-    most `most_s`.
+    """Yield a (problem identifier, message) pair for each validator clock that is wrong
+    by more than `least_s` and at most `most_s` seconds.
     """
     others, right_s = _ahead_s(status), -clock_offset_s(status)
-    if len(others) == 1:  # With only two clocks, it is unknown which is right.
+    # Only this node's clock and one other are known, so there is no majority to show
+    # which of them is wrong.
+    if len(others) == 1:
         remedy = "this machine's: set both by NTP"
         off = [(CLOCK + a, s, remedy) for a, s in others.items()]
     else:
@@ -71,7 +77,9 @@ def clocks_off(
 
 
 FAR_MS = 20
-"""Round-trip time from which network distance dominates the order latency."""
+"""Round-trip time between validators at which network delay becomes the main part of
+transaction latency and is reported to the operator.
+"""
 
 
 def round_trips_ms(status: Status) -> dict[tuple[str, str], float]:
@@ -90,11 +98,12 @@ def round_trips_ms(status: Status) -> dict[tuple[str, str], float]:
 
 
 def least_wait_ms(status: Status) -> float | None:
-    """Return the minimum latency that network delays impose on an order sent to this
-    node, averaged over the proposers. Return None if a round-trip time is unknown.
+    """Return the minimum latency that network delays impose on a transaction sent to
+    this node, averaged over the proposers. Return None if a round-trip time is unknown.
 
-    The order travels to the proposer. PROPOSAL, PREPARE and COMMIT follow, and each
-    phase ends as soon as a quorum's messages can have arrived.
+    The model is as follows. The transaction travels to the proposer. The PROPOSAL,
+    PREPARE and COMMIT phases follow, and each ends as soon as the necessary messages
+    can have arrived.
     """
     trips, quorum = round_trips_ms(status), int(status["quorum"])
     own = status.get("node", "")
@@ -106,7 +115,9 @@ def least_wait_ms(status: Status) -> float | None:
         return 0.0 if one == other else trips[min(one, other), max(one, other)] / 2
 
     def heard_ms(sent_ms: dict[str, float], by: str) -> float:
-        """Return when the messages of a quorum have reached the validator `by`."""
+        """Return the time at which the validator `by` has received messages from a
+        quorum. `sent_ms` gives the time at which each validator sent its message.
+        """
         return sorted(ms + way_ms(who, by) for who, ms in sent_ms.items())[quorum - 1]
 
     waits_ms = []
@@ -163,8 +174,9 @@ def _ahead_s(status: Status) -> dict[str, float]:
 
 
 def left_behind(status: Status, change: Change) -> list[str]:
-    """Return the validators that are not known to support a settings change, because
-    their release is too old or they are not connected to this node.
+    """Return the validators that might not support a scheduled change to the chain's
+    settings. Either their software is too old, or their version is unknown because they
+    are not connected to this node.
     """
     return [
         row["address"]
@@ -182,8 +194,8 @@ def loss(status: Status, behind: list[str]) -> str:
 
 
 def left_behind_at(status: Status) -> Iterator[tuple[str, str]]:
-    """Yield (subject, sentence) if some validators may not support the scheduled
-    change.
+    """Yield a (problem identifier, message) pair if some validators might not support
+    the next scheduled change to the chain's settings.
     """
     told = status.get("next_settings")
     if not told or not (behind := left_behind(status, Change.of_json(told))):
@@ -198,7 +210,9 @@ def left_behind_at(status: Status) -> Iterator[tuple[str, str]]:
 
 
 def announcements(status: Status) -> Iterator[tuple[str, str]]:
-    """Yield (subject, sentence) for the scheduled settings change, if there is one."""
+    """Yield an (identifier, message) pair that describes the next scheduled change to
+    the chain's settings, if there is one.
+    """
     told = status.get("next_settings")
     if told:
         height, ahead = told["height"], told["height"] - status["head"]["height"]
@@ -212,7 +226,9 @@ def announcements(status: Status) -> Iterator[tuple[str, str]]:
 def difference(
     now: Status, later: Status, nothing: str = "the settings stay as they are"
 ) -> str:
-    """Describe the differences between two `settings` objects, or return `nothing`."""
+    """Describe how the chain settings in `later` differ from those in `now`. If they do
+    not differ, return the text given as `nothing`.
+    """
     changed = [
         f"{name} {later[name]} instead of {was}"
         for name, was in now.items()
@@ -236,8 +252,10 @@ def countdown(status: Status) -> str:
 
 
 class StartWatch:
-    """A countdown to the genesis time for the log. It reports at first, whenever the
-    remaining time has halved, and at the start.
+    """Produces log messages that count down to the genesis time.
+
+    There is one on the first call, one whenever the remaining time has halved, and one
+    when the chain starts.
     """
 
     def __init__(self) -> None:
@@ -256,36 +274,51 @@ class StartWatch:
 
 
 FEW_DAYS = 7.0
-"""A disk that will be full within this many days is reported."""
+"""A warning is given if the node's disk is expected to be full within this number of
+days.
+"""
 CERTIFICATE_DAYS = 14.0
-"""Days before its expiry from which a certificate is reported. Automatic renewal
-happens a month ahead.
+"""A warning is given when the public port's TLS certificate expires within this number
+of days. Automatic renewal normally happens a month before expiry, so it has probably
+failed by then.
 """
 FOREIGN_SIGNATURE_S = 600.0
-"""Time for which a signature from another copy of this validator is reported."""
+"""Time for which a warning is shown after this node has seen a message that was signed
+with its key but not by itself.
+"""
 NOT_ADMITTED = "no validator, candidate or observer"
-"""Part of the message with which a node refuses an uninvited peer."""
+"""Text that appears in a node's error message when it refuses a connection from a peer
+that it has not invited.
+"""
 START = "genesis time"
-"""Subject of the remark that the chain has not started."""
+"""Identifier of the notice that the chain has not started yet."""
 STALL = "no block"
-"""Subject of the finding that the chain has stalled."""
+"""Identifier of the warning that the chain has stopped producing blocks."""
 LOOK = "`chandlery network status DIR` shows which nodes run"
 
 
 class Finding(NamedTuple):
-    """A fault. `subject` stays the same while the numbers in `sentence` change."""
+    """A diagnosed problem or notice.
+
+    `sentence` is the message for the operator. `subject` is a stable identifier, which
+    stays the same when the numbers in the message change.
+    """
 
     subject: str
     sentence: str
 
 
 def diagnose(status: Status) -> list[str]:
-    """Return a sentence for each fault, the most serious first."""
+    """Return a message for each problem that the node's status reveals, the most
+    serious first.
+    """
     return [finding.sentence for finding in findings(status)]
 
 
 def findings(status: Status) -> list[Finding]:
-    """Return the faults of the network as this node sees them, then its own faults."""
+    """Return all problems that the node's status reveals: first those of the whole
+    network, then those of this node alone.
+    """
     return [*network_findings(status), *own_findings(status)]
 
 
@@ -307,12 +340,16 @@ def own_findings(status: Status) -> list[Finding]:
 
 
 def remarks(status: Status) -> list[str]:
-    """Return sentences that are worth knowing but are not faults."""
+    """Return informational messages about the node's status that do not indicate a
+    problem.
+    """
     return [remark.sentence for remark in remarks_by_subject(status)]
 
 
 def remarks_by_subject(status: Status) -> list[Finding]:
-    """Return the remarks with their subjects, so that each can be logged once."""
+    """Return the informational messages about the node's status. Each has a stable
+    identifier, so that it can be logged only once.
+    """
     found = [*_start(status), *_own_role(status), *_versions(status)]
     found += [*_early_time(status), *_continued(status)]
     found += [Finding("distance", told) for told in [distance(status)] if told]
@@ -374,7 +411,10 @@ def _validators(status: Status) -> Iterator[Finding]:
 
 
 def _margin(status: Status, margin: int) -> str:
-    """Describe how the remaining validators cope without the missing ones."""
+    """Describe whether the chain is still producing blocks while some validators are
+    down. `margin` is the number of further validators that may fail before the quorum
+    is lost.
+    """
     if status["head"]["overdue"]:
         return (
             "the remaining validators form a quorum but produce no blocks; run "
@@ -396,7 +436,8 @@ def is_taking_part(address: str, status: Status) -> bool:
         return True
     if _is_gone(row, status, _is_validator(status)):
         return False
-    # A new connection alone does not show that the validator works.
+    # Require a recent signature, because being connected does not show that a validator
+    # is voting.
     signed = row.get("signed_height")
     return bool(row.get("self") or (signed or 0) >= status["head"]["height"] - 1)
 
@@ -408,8 +449,11 @@ def _gone(status: Status) -> list[Status]:
 
 
 def _is_gone(row: Status, status: Status, is_validator: bool) -> bool:
-    """Return whether a validator is missing. Another validator can judge this by its
-    messages, but a follower may have only the blocks.
+    """Return whether the validator described by `row` is absent from consensus.
+
+    `is_validator` says whether the reporting node is itself a validator. If so, it can
+    judge by the consensus messages that it receives. A non-validator may have only the
+    final blocks as evidence.
     """
     if row.get("self"):
         return not row.get("has_log", True)
@@ -419,7 +463,8 @@ def _is_gone(row: Status, status: Status, is_validator: bool) -> bool:
     is_silent = status["consensus"]["round"] > 0 and not row["present"]
     if is_heard and is_silent:
         return True
-    # A status with the field `signs` also covers validators that are not connected.
+    # Older releases do not report the `signs` field. In their status, a validator
+    # counts as absent if it is not connected.
     return is_validator and not row["connected"] and "signs" not in row
 
 
@@ -463,8 +508,8 @@ def _evidence(status: Status) -> Iterator[Finding]:
 
 
 def _start(status: Status) -> Iterator[Finding]:
-    """Report the countdown to the genesis time, and the validators that have not
-    started.
+    """Before the genesis time, report how long it is until the chain starts and which
+    validators are not running yet.
     """
     if not (when := countdown(status)):
         return
@@ -482,7 +527,9 @@ def _start(status: Status) -> Iterator[Finding]:
 
 
 def _own_links(status: Status) -> Iterator[Finding]:
-    """Report missing connections, and that the node is catching up."""
+    """Report problems with this node's peer connections, and whether the node is still
+    downloading old blocks.
+    """
     if _is_validator(status) and (why := hindrance(status)):
         yield Finding(NOT_DIALLABLE, why)
     if _is_cut_off(status):
@@ -510,7 +557,7 @@ def _is_apart(row: Status) -> bool:
 
 
 def _isolation(status: Status) -> str:
-    """Explain why a follower has no peers, and how to fix that."""
+    """Explain why this non-validator node has no peers, and how to fix that."""
     alone = "this node is connected to nobody"
     reasons: dict[str, str] = status.get("unreachable") or {}
     if any(NOT_ADMITTED in reason for reason in reasons.values()):
@@ -596,8 +643,8 @@ def _own_role(status: Status) -> Iterator[Finding]:
 
 
 def _continued(status: Status) -> Iterator[Finding]:
-    """Report each time that the chain was continued without validators whose keys were
-    lost.
+    """Report each occasion on which the remaining validators resumed the chain after
+    other validators had lost their keys (`chandlery genesis continue`).
     """
     for record in status.get("continued", ()):
         yield Finding(
@@ -641,7 +688,11 @@ def _early_time(status: Status) -> Iterator[Finding]:
 
 
 def _is_validator(status: Status) -> bool:
-    """Return whether the node is a validator. Earlier releases do not report a role."""
+    """Return whether the node is a validator.
+
+    Older releases do not report the `role` field, so for them the answer is inferred
+    from the `signing` text.
+    """
     if "role" in status:
         return bool(status["role"] == "validator")
     return not str(status["consensus"]["signing"]).startswith(
@@ -650,14 +701,18 @@ def _is_validator(status: Status) -> bool:
 
 
 def _has_a_double(status: Status) -> bool:
-    """Return whether this node's key runs twice. Its connections are then replaced
-    repeatedly, so it cannot know which validators are present.
+    """Return whether another node appears to be using this node's key.
+
+    The two nodes then keep replacing each other's connections, so this node cannot tell
+    which validators are really offline.
     """
     return any(r.get("self") and r.get("is_doubled") for r in status["validators"])
 
 
 def _is_cut_off(status: Status) -> bool:
-    """Return whether this node is a follower that has no peers and cannot reach any."""
+    """Return whether this node is a non-validator that has no peers and cannot reach
+    any.
+    """
     is_alone = status.get("peers") == [] and not _is_validator(status)
     return bool(is_alone and (status["head"]["overdue"] or status.get("unreachable")))
 

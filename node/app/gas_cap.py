@@ -1,10 +1,11 @@
-"""Refuses a client's transaction if it uses more gas than a consensus round allows.
+"""Refuses a client's transaction if executing it would take too long for one consensus
+round.
 
 The block gas limit suits ordinary transactions, whose gas mostly pays for storage. A
-single transaction that spends all of it on computation would outlast the round timer.
-So a transaction that declares more gas than the cap is first run as a call, and is
-admitted only if it uses no more than the cap. The cap is a rule of admission and does
-not affect the validity of blocks.
+single transaction that spends that much gas on computation would outlast the round
+timeout. So a transaction whose gas limit exceeds a cap is first simulated, and is
+accepted only if it really uses no more than the cap. The cap applies only to the
+transaction pool and does not affect the validity of blocks.
 """
 
 from collections.abc import Sequence
@@ -20,13 +21,22 @@ from chandlery.node.txpool.queues import Refusal
 
 NATIVE_GAS_PER_MS = 120_000
 PYEVM_GAS_PER_MS = 2_000
-"""Gas that a transaction may use per millisecond of the round timeout, by executor."""
+"""Gas that a transaction may use per millisecond of the round timeout, for the native
+executor and for py-evm.
+"""
 MIN_GAS_CAP = 8_000_000
-"""The lowest cap. It leaves room to deploy a contract of the maximum size."""
+"""Lower bound of the per-transaction gas cap. It is enough to deploy a contract of the
+maximum size.
+"""
 TRIAL_TIME_MS = 30_000
-"""Time limit of a trial run. Gas normally ends the run long before."""
+"""Time limit for simulating a transaction to measure its gas use. The simulation
+normally runs out of gas long before this limit.
+"""
 MAX_REFUSED_TRIALS = 4
-"""Failed trial runs per request, after which no more are started for it."""
+"""Once this number of transactions in one request have been simulated and found to
+exceed the gas cap, the request's other transactions with a gas limit above the cap are
+refused without simulation.
+"""
 
 Answer = Hash32 | TxError
 
@@ -40,7 +50,9 @@ def gas_cap(executor_name: str, round_timeout_ms: int) -> int:
 async def submit_capped(
     chain: Chain, driver: Driver, raws: Sequence[bytes]
 ) -> list[Answer]:
-    """Submit a client's transactions, refusing those that use more gas than the cap."""
+    """Submit a client's transactions to the pool, refusing those whose execution would
+    use more gas than `gas_cap` allows.
+    """
     cap = gas_cap(driver.executor.name, driver.consensus.round_timeout_ms)
     answers = await driver.submit(raws, cap)
     passed: list[int] = []
@@ -71,8 +83,9 @@ async def _gas_used(chain: Chain, raw: bytes, cap: int) -> int:
         to=tx.to,
         data=tx.data,
         value=tx.value,
-        # When a nested call runs out of gas, each caller keeps 1/64 of its own gas
-        # (EIP-150). The margin lets such a run exceed the cap nevertheless.
+        # Simulate with somewhat more gas than the cap. When a nested call runs out of
+        # gas, each caller keeps 1/64 of its own gas (EIP-150). Without the extra gas, a
+        # transaction that runs out could therefore appear to stay below the cap.
         gas=min(tx.gas_limit, cap + cap // 8),
         access_list=tuple(
             (account, tuple(int.from_bytes(slot, "big") for slot in slots))

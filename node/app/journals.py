@@ -24,17 +24,19 @@ log = logging.getLogger(__name__)
 
 
 class FilePoolJournal:
-    """The file of accepted transactions, so that they survive a restart of all nodes.
+    """A journal file of the pending transactions that this node accepted from clients,
+    so that they survive even a restart of all nodes.
+
     It implements `node.driver.ports.PoolJournal`.
 
-    Each record consists of its length, its CRC-32, a kind and the content: a raw
-    transaction, or the hash of one that left the pool. Reading ends at the first
-    damaged record, which a crash may have torn. The file is rewritten when most of it
-    is obsolete, so its size stays within MAX_OBSOLETE_BYTES plus twice the pending
-    transactions.
+    Each record consists of its length, its CRC-32, a kind and the content. The content
+    is a raw transaction, or the hash of one that left the pool. Reading stops at the
+    first damaged record, which a crash may have left half-written. The file is
+    rewritten when most of it is obsolete. Its size therefore stays within
+    MAX_OBSOLETE_BYTES plus twice the size of the pending transactions.
 
-    Writes are not synced, because that would delay the safety log. A killed process
-    loses nothing, but a power failure may lose the last seconds.
+    Writes are not fsynced, because that would delay the fsyncs that consensus waits
+    for. A killed process loses nothing, but a power failure may lose the last seconds.
     """
 
     def __init__(self, path: Path) -> None:
@@ -43,7 +45,8 @@ class FilePoolJournal:
         """Accepted transactions that are still in the pool."""
         self._waiting_bytes = 0
         self._unwritten: deque[bytes] = deque()
-        # The first write replaces any existing file.
+        # The journal's file descriptor. While it is None, the next write replaces the
+        # whole file instead of appending to it.
         self._file: int | None = None
         self._size = 0
 
@@ -77,14 +80,17 @@ class FilePoolJournal:
 
     def forget(self, hashes: Iterable[Hash32]) -> None:
         for tx_hash in hashes:
-            # Most transactions were accepted by other nodes.
+            # Most hashes are not in this journal, because it holds only the
+            # transactions of this node's own clients.
             if tx_hash in self._waiting:
                 self._forget(tx_hash)
                 self._unwritten.extend(_record(GONE, tx_hash))
 
     def write(self) -> None:
-        """Write the buffered records. A disk error is only logged, so that it refuses
-        no transaction, and the next call rewrites the whole file.
+        """Write the buffered records to the journal file.
+
+        A disk error is logged and not raised, so that clients' transactions are still
+        accepted. After an error, the next call rewrites the whole file.
         """
         parts = []
         while self._unwritten:
@@ -148,7 +154,9 @@ class FilePoolJournal:
 
 
 def _record(kind: bytes, content: bytes) -> tuple[bytes, bytes]:
-    """Return a record's header and content separately, which avoids a copy."""
+    """Return a journal record's header and content as two byte strings. They are not
+    concatenated here, to avoid copying the content.
+    """
     checksum = zlib.crc32(content, _CHECKSUMS[kind])
     return _HEAD.pack(len(content) + 1, checksum) + kind, content
 

@@ -25,10 +25,11 @@ MAX_SENTENCES = 1_000
 
 
 class Repetitions(logging.Filter):
-    """A filter that drops repeated records and counts them in the next one that passes.
+    """A logging filter that limits a frequently repeated message to once a minute.
 
-    Records are repetitions if they have the same logger, format string and peer. The
-    count starts over after a minute without one.
+    The next message that is logged says how many were suppressed. Messages count as
+    repetitions if they have the same logger, format string and peer. The limit is
+    lifted once a message has not occurred for a minute.
     """
 
     def __init__(self) -> None:
@@ -104,7 +105,9 @@ def configure_logging(config: LogConfig) -> None:
 
 
 class EventLog:
-    """A file with one JSON line per engine event and effect, for `chandlery replay`."""
+    """A file with one JSON line for each input and output of the consensus engine,
+    which `chandlery replay` reads.
+    """
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab")

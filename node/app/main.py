@@ -105,11 +105,11 @@ MALLOC_OPTIONS = {
 
 
 def tune_garbage_collector() -> None:
-    """Run the garbage collector rarely, since reference counting frees almost
-    everything.
+    """Make Python's cyclic garbage collector run rarely, since reference counting frees
+    almost everything.
 
-    With Python's default thresholds it scans a full transaction pool every few blocks,
-    which takes a tenth of a node's time and finds nothing.
+    With the default thresholds, the collector scans a full transaction pool every few
+    blocks. That takes a tenth of the node's time and finds no garbage.
     """
     gc.collect()
     gc.freeze()
@@ -149,13 +149,14 @@ def open_state(
     settings: StateSettings,
     store: BlockStore,
 ) -> Executor:
-    """Open the executor with a state that matches the block log. Raises
+    """Open the block executor with a chain state that matches the stored blocks. Raises
     ExecutorUnavailable and ExecutorFailed.
 
-    The block log is authoritative. The state can be ahead of it if the log was restored
-    or partly lost, for example with SQLite's write-ahead log. Such a state is moved
-    aside and recomputed. Missing blocks are fetched from peers, and the safety log
-    still prevents signing again at their heights.
+    The stored blocks are authoritative. The state can be ahead of them if the block
+    store was restored from a backup or lost its newest blocks. In that case, the state
+    is moved aside and recomputed from the blocks. The lost blocks are later fetched
+    from peers. The separate log of signed messages still prevents this node from
+    signing at their heights again.
     """
 
     def opened() -> Executor:
@@ -231,8 +232,10 @@ class Node:
 async def _run(
     config: NodeConfig, genesis: Genesis, key: PrivateKey
 ) -> Callable[[], None] | None:
-    """Run the node once. Return a function to call before restarting it, or None if it
-    has stopped for good.
+    """Run the node until it stops.
+
+    Return None if the process should exit. If the node should restart instead, return a
+    function that the caller must call before restarting it.
     """
     await wait_for_addresses(_hosts(config))
     public = config.public
@@ -268,8 +271,10 @@ async def _run(
 async def _signing(
     node: Node, config: NodeConfig, genesis: Genesis, key: PrivateKey
 ) -> Callable[[], None]:
-    """Wait until a validator that lost its safety log may sign again, and return the
-    function that creates its new log.
+    """Wait until this validator can safely sign again after losing its log of signed
+    messages, and then stop the node.
+
+    Return a function that creates a new log, to be called before the restart.
     """
     above = await until_safe(node.driver, key.address)
     return partial(sign_again, config.directory, genesis, key.address, above)
@@ -278,7 +283,9 @@ async def _signing(
 async def _serving(
     node: Node, directory: Path, public: PublicConfig
 ) -> Callable[[], None]:
-    """Wait until the public port and its certificate are usable, then restart."""
+    """Wait until the public JSON-RPC port and its TLS certificate are usable, and then
+    stop the node so that it restarts with that port open.
+    """
     await until_certificate_usable(directory, public)
     await until_port_usable(public)
     log.info("restarting the node to open its public port")
@@ -290,7 +297,9 @@ async def _serving(
 async def open_node(
     config: NodeConfig, genesis: Genesis, key: PrivateKey
 ) -> AsyncIterator[Node]:
-    """Open and recover a node and start its servers. The caller runs the driver."""
+    """Open a node's files, recover its state and start its servers. The caller must
+    then start the main loop with `node.driver.run()`.
+    """
     async with contextlib.AsyncExitStack() as stack:
         ports, mesh, maintenance = _open_ports(stack, config, genesis, key)
         pool = TxPool(_limits(config, genesis), zero_base_fee=_is_free(genesis))
@@ -359,8 +368,10 @@ def _hosts(config: NodeConfig) -> list[str]:
 
 
 def _unused_cores(config: NodeConfig) -> str:
-    """Return a warning if the node's thread limit dates from when it shared a machine
-    with other nodes, or "".
+    """Return a warning if the `threads` setting leaves CPU cores unused, or else "".
+
+    There is no warning if other node directories exist next to this one, because the
+    limit is then probably meant to share the machine.
     """
     threads, cores = config.executor.threads, os.cpu_count() or 1
     directory = config.directory.resolve()
@@ -378,17 +389,18 @@ def _open_ports(
     genesis: Genesis,
     key: PrivateKey,
 ) -> tuple[DriverPorts, Mesh, Maintenance]:
-    """Open the driver's dependencies and register their cleanup with the stack."""
+    """Open the node's stores, executor and peer network; `stack` will close them."""
     directory = StateDirectory.open(config.directory)
     stack.callback(directory.close)
     lanes, close_lanes = thread_lanes()
     stack.callback(close_lanes)
-    # An unused node may adopt its peers' genesis. Without peers, a changed genesis is a
-    # mistake.
+    # If the genesis file has changed and this node has not been used yet, switch the
+    # directory to the new genesis. Allow that only if peers are configured, because
+    # otherwise the change is probably a mistake.
     if config.p2p.peers:
         directory.follow_genesis(genesis.digest, key.address)
-    # The stores are opened first, because they check which network this directory
-    # belongs to.
+    # Open the stores before the executor's state, because opening them verifies that
+    # this directory belongs to this network.
     store, safety = directory.open_stores(genesis.digest, key.address)
     stack.callback(store.close)
     stack.callback(safety.close)
@@ -404,7 +416,9 @@ def _open_ports(
     domain = SigningDomain(genesis.chain_id, genesis.digest)
 
     def invited() -> set[Address]:
-        """Return the invited nodes and the former validators, which may follow too."""
+        """Return the nodes that may connect without being validators now: those that
+        the operator has invited, and all former validators.
+        """
         return {*invitations(), *genesis.validators.addresses, *store.signers}
 
     tls = config.directory / "tls"
@@ -461,7 +475,9 @@ def state_settings(config: NodeConfig) -> StateSettings:
 
 
 def _settings(config: NodeConfig) -> DriverSettings:
-    """Return settings with the addresses to announce. Raises ConfigError."""
+    """Return the main loop's settings, which hold the endpoint and public URL that this
+    node announces to peers. Raises ConfigError.
+    """
     endpoint, url = config.p2p.address, config.public.url
     if not is_location(RecordKind.PUBLIC, url):
         raise ConfigError(

@@ -1,8 +1,9 @@
-"""Background work on a running node's history: extending the log index, and pruning.
+"""Background work on a running node's history: indexing event logs, and pruning old
+blocks.
 
-Pruning first records the new oldest block, and then deletes what lies below it in small
-steps, index entries before blocks. A crash at any point leaves a complete chain from
-that block on, and the next start resumes the deletion.
+Pruning first records the height of the oldest block to keep. It then deletes older data
+in small steps, index entries before blocks. After a crash at any point, all blocks from
+the recorded height on are still complete, and the next start resumes the deletion.
 """
 
 import asyncio
@@ -25,14 +26,14 @@ from chandlery.node.storage.system import ThreadOffload
 log = logging.getLogger("chandlery")
 
 INTERVAL_S = 5.0
-"""Interval between index updates. They are batched because each write touches pages all
-over the index.
+"""Interval between updates of the event log index. Updates are batched because each
+write touches pages all over the index.
 """
 PROGRESS_S = 10.0
 PRUNE_STEP_BLOCKS = 256
 PRUNE_STEP_TRANSACTIONS = 2_000
-"""Approximate limits of one pruning step, which is kept short because commits wait for
-it.
+"""Approximate maximum numbers of blocks and transactions that one pruning step deletes.
+Steps are kept short, because a new block cannot be written while a step is running.
 """
 
 
@@ -61,8 +62,11 @@ class Maintenance:
 
     @contextlib.asynccontextmanager
     async def running(self, fail: Callable[[Exception], None]) -> AsyncIterator[None]:
-        """Work in the background; `fail` stops the node. No write is in progress after
-        the context has ended."""
+        """Run indexing and pruning in the background while the context is active.
+
+        `fail` is called with any fatal error, and stops the node. When the context
+        exits, no write is in progress any more.
+        """
         thread = ThreadOffload("maintenance")
         task = asyncio.create_task(self._run(thread, fail))
         try:
@@ -96,8 +100,11 @@ class Maintenance:
                 log.info("the log index has reached block %d", self.index.height)
 
     async def prune(self, thread: ThreadOffload) -> None:
-        """Delete the blocks that are older than the newest `keep_blocks`. They are
-        counted from the durable state, since a restart replays the blocks after it."""
+        """Delete all blocks except the newest `keep_blocks`.
+
+        The count starts at the newest block whose state is on disk, not at the chain
+        head. Later blocks are always kept, because a restart must execute them again.
+        """
         store, lanes = self.store, self.lanes
         if self.keep_blocks:
             durable, _ = await thread(lambda: self.executor.head)
@@ -111,9 +118,11 @@ class Maintenance:
             await lanes.disk(partial(store.delete, expired.heights, expired.end))
 
     def _expired(self) -> _Expired:
-        """Return the next blocks to delete. Block 1 is kept because headers are
-        compressed against it, and validator set changes are kept because proofs need
-        them.
+        """Return the next batch of old blocks and index entries to delete.
+
+        Block 1 is never deleted, because stored headers are compressed relative to its
+        header. Blocks that change the validator set are never deleted, because finality
+        proofs need them.
         """
         store = self.store
         expired = _Expired(store.deleted_below)

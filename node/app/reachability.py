@@ -22,7 +22,9 @@ log = logging.getLogger("chandlery")
 
 
 class AddressMissing(Exception):
-    """The machine lacks a listen address. The exit code lets a supervisor try again."""
+    """An address on which the node should listen does not exist on this machine. The
+    exit code tells a process supervisor that a restart may help.
+    """
 
     exit_code = 4
 
@@ -30,11 +32,11 @@ class AddressMissing(Exception):
 async def wait_for_addresses(
     hosts: Iterable[str], longest_s: float = LONGEST_S
 ) -> None:
-    """Wait until this machine has all the given listen addresses. Raises
-    AddressMissing.
+    """Wait until this machine has all the IP addresses on which the node should listen.
+    Raises AddressMissing after `longest_s`.
 
-    After a reboot, the address of a VPN or bridge may appear later than the node
-    starts. A port that is in use is not waited for; binding reports it later.
+    After a reboot, the address of a VPN or bridge interface may appear only after the
+    node has started. This function does not check whether the ports are free.
     """
     loop = asyncio.get_running_loop()
     end_s = loop.time() + longest_s
@@ -54,13 +56,15 @@ async def wait_for_addresses(
 
 
 def is_own(host: str) -> bool:
-    """Return whether a host resolves to an address of this machine. Bind errors other
-    than EADDRNOTAVAIL count as yes.
+    """Return whether a host resolves to an address of this machine.
+
+    The test is to bind a socket to the address. Only the error EADDRNOTAVAIL counts as
+    evidence that the address is not local.
     """
     try:
         found = socket.getaddrinfo(host or None, 0, type=socket.SOCK_STREAM)
     except OSError:
-        return False  # The name does not resolve, perhaps only for now.
+        return False  # The host name does not resolve. The failure may be temporary.
     for family, kind, protocol, _, address in found:
         try:
             with socket.socket(family, kind, protocol) as holder:
@@ -92,8 +96,11 @@ def endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
 
 
 def hindrance(status: Status) -> str:
-    """Return why other machines cannot dial the node, and the remedy. Return "" if they
-    can, if all peers are local, or if an earlier release does not report it.
+    """Return a message that explains why other machines cannot dial this node, and how
+    to fix that.
+
+    Return "" if the node announces an endpoint, if all its peers are on the same
+    machine, or if the node's release is too old to report its endpoint.
     """
     if status.get("endpoint") != "" or not _far_peers(status):
         return ""
@@ -107,9 +114,11 @@ def hindrance(status: Status) -> str:
 
 
 def reaches_itself(status: Status) -> bool:
-    """Return whether the announced endpoint appears to work: a remote peer has dialled
-    in, or a test connection succeeds. Some routers refuse such a connection from
-    inside.
+    """Return whether the endpoint that this node announces appears to be reachable.
+
+    It is if a peer on another machine has connected to this node, or if a test
+    connection to the endpoint succeeds. The test can fail wrongly behind a router that
+    does not support NAT hairpinning.
     """
     endpoint = str(status.get("endpoint") or "").partition(" ")[0]
     if not endpoint or any(peer["inbound"] for peer in _far_peers(status)):

@@ -1,5 +1,7 @@
-"""Conditions on which a running node restarts itself: it may sign again after losing
-its safety log, or its public port has become usable.
+"""The two situations in which a running node restarts itself.
+
+One is that a validator that lost its safety log (its on-disk list of signed messages)
+can safely sign again. The other is that the public JSON-RPC port has become usable.
 """
 
 import asyncio
@@ -29,8 +31,9 @@ log = logging.getLogger("chandlery")
 
 BLOCKS_WITHOUT_US = 2
 SETTLING_POLLS = 5
-"""Number of consecutive polls with a quorum connected before peers' heights are
-trusted. Polls are a second apart, and peers report their heights every two seconds.
+"""Number of consecutive polls in which a quorum of validators must be connected before
+their reported block heights are used. Polls are a second apart and peers report every
+two seconds, so by then every height is up to date.
 """
 LOOK_S = 1.0
 WHY_SILENT = (
@@ -56,18 +59,23 @@ class ObservedStatus(Protocol):
 
 
 class LostLogRecovery:
-    """A check for when a validator that lost its safety log may sign again. It is
-    polled once a second.
+    """Determines when a validator that lost its log of signed messages can safely sign
+    again. `safe_height` is called once a second.
     """
 
     def __init__(self, own: Address) -> None:
         self._own = own
         self._looks = 0
         self._found: int | None = None
-        """The highest known height at the time when a quorum was first connected."""
+        """The highest block height reported by this node or a connected validator, as
+        of the time when a quorum had first been connected for SETTLING_POLLS polls.
+        None until then.
+        """
 
     def safe_height(self, status: ObservedStatus) -> int | None:
-        """Return the height above which signing is safe, or None if unknown."""
+        """Return the block height above which this validator can sign without
+        contradicting its lost log, or None if that is not known yet.
+        """
         if self._found is None:
             self._found = self._highest(status)
         if self._found is None or status.is_syncing:
@@ -87,18 +95,20 @@ class LostLogRecovery:
 
 
 async def until_safe(driver: Driver, own: Address) -> int:
-    """Wait until a validator that lost its safety log may sign again, stop the driver,
-    and return the height above which it may sign. Pass that height to `sign_again`.
+    """Wait until a validator that lost its log of signed messages can safely sign
+    again. Then stop the node, and return the height above which it may sign.
 
-    The content of the lost log is unknown, so the node only follows at first. It can
-    only have signed for heights whose parent a quorum had committed. Any quorum that is
-    connected now shares an honest validator with that quorum, and heights only
-    increase. So once the others have made blocks beyond the highest height that a
-    quorum reported after this node returned, the lost log cannot contain the next
-    height.
+    Pass the result to `sign_again`. The result is safe for these reasons:
 
-    If the others cannot make blocks without this validator, that never happens, and an
-    operator must decide (`chandlery recover --above`).
+    - Before losing its log, the node signed only at heights whose parent block a quorum
+      had committed.
+    - Any quorum that is connected now shares an honest validator with that earlier
+      quorum. So the node signed at most one height above the highest height that the
+      connected quorum reports.
+    - The function waits until the other validators have built blocks beyond that.
+
+    If the others cannot produce blocks without this validator, the wait never ends. An
+    operator must then choose the height (`chandlery recover --above`).
     """
     returning = LostLogRecovery(own)
     while True:
@@ -110,7 +120,9 @@ async def until_safe(driver: Driver, own: Address) -> int:
 
 
 def sign_again(directory: Path, genesis: Genesis, own: Address, above: int) -> None:
-    """Create a new safety log in the directory of a stopped node."""
+    """Create a new log of signed messages in a stopped node's directory, which allows
+    the validator to sign again at heights greater than `above`.
+    """
     opened = StateDirectory.open(directory)
     try:
         stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())

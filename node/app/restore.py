@@ -1,14 +1,15 @@
-"""Verifies a snapshot and makes it the blocks and state of a node.
+"""Verifies a snapshot file and installs it as a node's blocks and state.
 
     with staged_snapshot(path, directory, genesis, executor_config) as staged:
         staged.install(distrust_log=True)
 
-Only the genesis file is trusted. Every block must carry a certificate of the validator
-set that the blocks before it lead to, and must match its transactions and receipts. The
-state must have the root in the last header. Where a snapshot omits blocks, this rests
-on the assumption of `node.chain.proofs.verify_finality`: former sets stay honest.
+Only the genesis file is trusted. Every block must carry a commit certificate from the
+validator set that results from the blocks before it. Its transactions and receipts must
+match its header. The state must match the state root in the last header. If a snapshot
+omits blocks, verification assumes that former validator sets remain honest, as
+`node.chain.proofs.verify_finality` does.
 
-Everything is built in a folder of its own, so the node's files are untouched until
+Everything is built in a separate folder. The node's files are untouched until
 `StateDirectory.adopt` commits the restore with one rename.
 """
 
@@ -54,7 +55,9 @@ MAX_HEIGHT = 2**63 - 1
 
 
 class ChainVerifier:
-    """A verifier of blocks in ascending order from the genesis. Gaps are allowed."""
+    """Verifies a snapshot's blocks in ascending order, starting from the genesis block.
+    Heights may be skipped, because a snapshot need not contain every block.
+    """
 
     def __init__(self, genesis: Genesis) -> None:
         self._genesis = genesis
@@ -62,7 +65,9 @@ class ChainVerifier:
         self._signers = genesis.validators
         self.head: Header = genesis.header
         self.digests: deque[Hash32] = deque([genesis.digest], ANCESTORS)
-        """The hashes of the head and its ancestors since the last gap, newest first."""
+        """The hashes of the last verified block and its consecutive ancestors, newest
+        first. The list restarts whenever the snapshot skips a height.
+        """
 
     def verify(self, record: BlockRecord) -> FinalBlock:
         """Check the next block. Raises SnapshotInvalid."""
@@ -118,7 +123,8 @@ def _check_body(block: Block, record: BlockRecord) -> None:
         raise ValueError("the transactions are not those of its header")
     if list_root(record.receipts) != block.header.receipts_root:
         raise ValueError("the receipts are not those of its header")
-    # An empty item leaves the root of a trie unchanged.
+    # Check for empty transactions and receipts separately. An empty item does not
+    # change a trie's root, so the root checks above would not detect one.
     if not all(block.transactions) or not all(record.receipts):
         raise ValueError("a transaction or receipt is empty")
 
@@ -134,11 +140,12 @@ class StagedSnapshot:
     verifier: ChainVerifier
 
     def install(self, distrust_log: bool) -> int:
-        """Replace the node's blocks and state, and return its new height. Newer blocks
-        that the node has are kept.
+        """Replace the node's blocks and state with the snapshot's, and return the
+        node's new height. Blocks that are newer than the snapshot are kept.
 
-        With `distrust_log` the safety log is put aside, because the folder itself may
-        be an old copy. Raises DirectoryInUse and StorageFailed.
+        If `distrust_log` is set, the node's log of signed messages is moved aside. That
+        is needed when the node's directory may itself be an old backup, whose log is
+        incomplete. Raises DirectoryInUse and StorageFailed.
         """
         with closing(StateDirectory.open(self.directory)) as opened:
             with closing(SqliteBlockStore(self.folder / "blocks")) as store:
@@ -158,7 +165,9 @@ class StagedSnapshot:
                     export_blocks(self.directory / "blocks", self.genesis)
                 )
             except StorageFailed:
-                # The log is lost or damaged, which is the usual reason for a restore.
+                # The node's old block store is missing or damaged, so there are no
+                # newer blocks to keep. That is normal, since it is the usual reason for
+                # a restore.
                 return
             batches = (
                 old.between(first, MAX_HEIGHT) if old.oldest <= first else iter(())
@@ -170,7 +179,9 @@ class StagedSnapshot:
 def _readable(
     batches: Iterator[list[BlockRecord]], verifier: ChainVerifier
 ) -> Iterator[list[FinalBlock]]:
-    """Yield the verified blocks up to the first damaged one."""
+    """Verify and yield batches of blocks. Stop with a warning at the first batch that
+    contains a damaged block.
+    """
     try:
         for batch in batches:
             yield [verifier.verify(record) for record in batch]
@@ -194,8 +205,12 @@ def staged_snapshot(
     executors: ExecutorConfig,
     progress: Callable[[str], None] = lambda _: None,
 ) -> Iterator[StagedSnapshot]:
-    """Verify and import a snapshot; whatever is not installed is removed afterwards.
-    Raises SnapshotInvalid, StorageFailed and ExecutorFailed."""
+    """Verify a snapshot file and import it into a temporary folder, ready to be
+    installed.
+
+    Anything that has not been installed is removed when the context exits. Raises
+    SnapshotInvalid, StorageFailed and ExecutorFailed.
+    """
     with ExitStack() as stack:
         try:
             with path.open("rb") as file:

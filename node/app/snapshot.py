@@ -41,7 +41,9 @@ from chandlery.node.storage.snapshot_file import (
 TIMEOUT_S = 60.0
 ATTEMPTS = 30
 RETRY_S = 1.0
-"""Delay before a request is retried, because an overloaded node refuses reads."""
+"""Delay before retrying a request that the running node refused because it was
+overloaded.
+"""
 
 Progress: TypeAlias = Callable[[str], None]
 ReadChunk: TypeAlias = Callable[[bytes], Chunk]
@@ -54,11 +56,14 @@ def take_snapshot(
     endpoint: str | None = None,
     progress: Progress = lambda _: None,
 ) -> tuple[Manifest, int]:
-    """Write a snapshot with the newest `blocks` blocks, by default all that the node
-    has. Returns its manifest and the height from which it has every block.
+    """Write a snapshot file of the node's state and blocks.
 
-    `endpoint` is the private JSON-RPC port of a running node, if that is not the one in
-    node.toml. Raises CommandError, StorageFailed and ExecutorFailed.
+    The argument `blocks` is the number of newest blocks to include; by default, all are
+    included. `endpoint` is the URL of a running node's private JSON-RPC port, if it
+    differs from the one in node.toml.
+
+    Return the snapshot's manifest, and the height from which the snapshot contains
+    every block. Raises CommandError, StorageFailed and ExecutorFailed.
     """
     genesis = load_genesis(config.directory)
     with ExitStack() as stack:
@@ -107,7 +112,9 @@ def _parts(
 def _state_of_stopped(
     stack: ExitStack, directory: StateDirectory, config: NodeConfig, genesis: Genesis
 ) -> tuple[Manifest, ReadChunk]:
-    """Open the state and bring it up to the block log, as a start would."""
+    """Open a stopped node's state for export. First execute any stored blocks that the
+    state does not include yet, as the node would at startup.
+    """
     store = SqliteBlockStore.open(directory.path / "blocks", genesis.digest)
     stack.callback(store.close)
     settings = state_settings(config)

@@ -22,15 +22,18 @@ from chandlery.node.transport.mesh import PeerDetails
 VERSION = version("chandlery")
 NOBODY = PeerDetails()
 OVERDUE_FACTOR = 3
-"""Number of empty block periods after which the head is reported as overdue."""
+"""The status reports the chain as overdue when no new block has arrived for this number
+of empty block periods.
+"""
 
 
 class Role(StrEnum):
-    """The node's role at the next height."""
+    """The node's role in consensus on the next block."""
 
     VALIDATOR = "validator"
     FOLLOWER = "follower"
-    REMOVED = "removed"  # This is a follower that used to be a validator.
+    # The node used to be a validator, and now only follows the chain.
+    REMOVED = "removed"
 
 
 def status_json(
@@ -41,8 +44,10 @@ def status_json(
     wall_s: int | None = None,
     peers: Mapping[Address, PeerDetails] = MappingProxyType({}),
 ) -> dict[str, Any]:
-    """Return a node's status as JSON. `now_ms` is the driver's monotonic time, and
-    `peers` holds the transport's details of each peer.
+    """Return a node's status as a JSON-serializable dict.
+
+    `now_ms` is the current time on the node's monotonic clock. `peers` holds connection
+    details for each peer, such as its version and round-trip time.
     """
     engine = status.engine
     expected_s = status.consensus.empty_block_period_ms / 1000
@@ -149,7 +154,9 @@ def _consensus(
 
 
 def _signing(engine: EngineStatus | None, status: DriverStatus) -> str:
-    """Return "yes", "observer", or the reason why the validator does not sign."""
+    """Return the status field `signing`: "yes" if the node signs consensus messages,
+    and otherwise the reason why it does not (or just "observer").
+    """
     if status.disk_full:
         return "the disk is full: free some space, and signing resumes automatically"
     if not status.can_sign:

@@ -37,12 +37,16 @@ from chandlery.node.app.diagnosis import (
 FIRST_S = 60.0
 LATEST_S = 3_600.0
 POLLS_BEFORE_WARNING = 2
-"""Number of consecutive polls in which a finding must appear before it is logged."""
+"""Number of consecutive status polls in which a problem must appear before it is logged
+as a warning.
+"""
 
 
 class StallWatch:
-    """A reporter of stalls. It logs when the chain stalls, then at growing intervals,
-    and when the chain resumes.
+    """Produces log messages about a chain that has stopped producing blocks.
+
+    There is one when the stall begins, more at growing intervals, and one when blocks
+    resume.
     """
 
     def __init__(self) -> None:
@@ -53,7 +57,9 @@ class StallWatch:
         """Return the message to log now, if any."""
         age_s = status["head"]["age_s"]
         if not status["head"]["overdue"]:
-            if not status.get("ready", True):  # The blocks may be old ones from sync.
+            # The node is still catching up, so the blocks that it receives may be old.
+            # They do not show that the chain has resumed.
+            if not status.get("ready", True):
                 return None
             stood_s, self._stood_s, self._next_age_s = self._stood_s, 0.0, 0.0
             return (
@@ -71,28 +77,35 @@ class StallWatch:
 
 
 class TroubleWatch:
-    """A reporter of lasting faults. It logs them at growing intervals, and logs their
-    end.
+    """Produces log messages about persistent problems, at growing intervals, and a
+    message when a problem ends.
 
-    During a stall `StallWatch` reports faults instead, and `DiskSpace` reports a low
-    disk.
+    It is silent while the chain is stalled, because `StallWatch` then lists the
+    problems. Low disk space is left to `DiskSpace`.
     """
 
     def __init__(self) -> None:
         self._polls: dict[str, int] = {}
         self._warned: dict[str, None] = {}
-        """Subjects of the faults that were logged and are not known to be over."""
+        """Identifiers of the problems that were logged as warnings and are not yet
+        known to be resolved.
+        """
 
     def sentences(self, status: Status) -> list[str]:
-        """Return the messages to log now. A fault is logged after POLLS_BEFORE_WARNING
-        polls and whenever that count has doubled. A remark is logged once.
+        """Return the messages to log for this status poll.
+
+        A problem is logged once it has lasted POLLS_BEFORE_WARNING polls, and again
+        each time its duration doubles. An informational notice is logged only once.
         """
         if status["head"]["overdue"]:
             return []
         faults, notes = dict(_faults(status)), dict(remarks_by_subject(status))
-        faults.pop("disk", None)  # `DiskSpace` reports this.
-        notes.pop("follower", None)  # The operator chose this role.
-        notes.pop(START, None)  # `StartWatch` reports this.
+        faults.pop("disk", None)  # Low disk space is logged by `DiskSpace` instead.
+        # Do not log that this node is a non-validator; the operator configured it that
+        # way.
+        notes.pop("follower", None)
+        # The countdown to the genesis time is logged by `StartWatch` instead.
+        notes.pop(START, None)
         polls = {s: self._polls.get(s, 0) + 1 for s in (*faults, *notes)}
         self._polls = polls
         ended = [s for s in self._warned if s not in faults and _is_over(s, status)]
@@ -112,7 +125,10 @@ class TroubleWatch:
 
 
 def _faults(status: Status) -> Iterator[tuple[str, str]]:
-    """Yield the findings, with a separate subject for each missing validator."""
+    """Yield (identifier, message) for each diagnosed problem. A problem that lists
+    several missing validators is split up, so that each validator is tracked
+    separately.
+    """
     for subject, sentence in findings(status):
         if subject.startswith(MISSING):
             for address in subject.removeprefix(MISSING).split(", "):
@@ -122,10 +138,11 @@ def _faults(status: Status) -> Iterator[tuple[str, str]]:
 
 
 def _is_over(subject: str, status: Status) -> bool:
-    """Return whether the status shows that the cause of a warning is gone.
+    """Return whether the status shows that the problem identified by `subject` is
+    really resolved.
 
-    A finding also disappears when a worse fault replaces it, or when this node can no
-    longer observe its cause. Neither is a reason to clear the warning.
+    It is not enough that the problem is no longer diagnosed. That also happens when a
+    worse problem hides it, or when this node can no longer observe its cause.
     """
     others = [row for row in status["validators"] if not row.get("self")]
     named = [row for row in others if row["address"] in subject]
@@ -135,7 +152,9 @@ def _is_over(subject: str, status: Status) -> bool:
         unknown = [row for row in named or others if row.get("clock_ahead_s") is None]
         is_seen = not unknown or (not named and len(unknown) < len(others))
         return is_seen and not any(clocks_off(status))
-    if subject.startswith(LEFT_BEHIND):  # At that height the warning came true.
+    # This warning says that some validators would stop at a scheduled settings change.
+    # If it disappears because that height was reached, the problem was not resolved.
+    if subject.startswith(LEFT_BEHIND):
         return bool(status["head"]["height"] + 1 < int(subject.rpartition(" ")[2]))
     signing, disk = status["consensus"]["signing"], status.get("disk")
     is_over = {
@@ -156,11 +175,17 @@ def _is_due(polls: int) -> bool:
 
 LOW_BYTES = 5 << 30
 LOW_SHARE = 0.1
-"""Free space is low when it is below both LOW_BYTES and this share of the disk."""
+"""Free disk space counts as low when it is below both LOW_BYTES and this share of the
+disk's total size.
+"""
 SAMPLE_S, SAMPLES = 3_600.0, 25
-"""Free space is sampled hourly, and the fill rate is measured over the last day."""
+"""Free disk space is sampled once an hour, and one day of samples is kept to estimate
+how fast the disk is filling.
+"""
 LEAST_S = 6 * SAMPLE_S
-"""Minimum time span of the samples from which a fill rate is computed."""
+"""Minimum time that the free space samples must cover before the node estimates when
+its disk will be full.
+"""
 DAY_S = 86_400.0
 
 Usage = Callable[[Path], tuple[int, int, int]]
@@ -169,10 +194,11 @@ Usage = Callable[[Path], tuple[int, int, int]]
 
 
 class DiskSpace:
-    """A monitor of the free space on a node's disk, for its status and its log.
+    """Monitors the free space on a node's disk, for the node's status and log.
 
-    A node with a full disk does not sign. The first warning comes while an idle chain
-    could still run for months, and it is repeated whenever the free space has halved.
+    A node stops signing when its disk is full. The first warning therefore comes early,
+    while the space would still last an idle chain for months. The warning is repeated
+    each time the free space halves.
     """
 
     def __init__(
@@ -216,7 +242,9 @@ class DiskSpace:
         self._days_left = free / pace / DAY_S if pace else None
 
     def sentence(self) -> str | None:
-        """Return a warning or an all-clear to log, or None if nothing has changed."""
+        """Return a message to log if disk space has become low, has halved again, or is
+        no longer low. Otherwise return None.
+        """
         status = self.status()
         if status is None:
             return None
