@@ -69,7 +69,8 @@ def address_of(key: bytes | PublicKey) -> Address:
 def recover(digest: Hash32, signature: bytes, likely: Address | None = None) -> Address:
     """Return the address that signed `digest`. Raises SignatureError.
 
-    Recovery is faster if `likely` names the actual signer.
+    The optional argument `likely` is a guess at the signer's address. A correct guess
+    makes recovery faster.
     """
     if likely is not None and (found := recover_signer(digest, signature, likely)):
         return Address(found)

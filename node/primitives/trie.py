@@ -26,7 +26,9 @@ Load: TypeAlias = Callable[[bytes], Node]
 """A function that returns the node with a given hash, or raises KeyError."""
 
 Pair: TypeAlias = tuple[str, bytes]
-"""A path in hex digits and its encoded value. An empty value deletes the key."""
+"""One change to a trie: the key in hex digits, and the RLP-encoded value. An empty
+value means that the key is deleted.
+"""
 
 EMPTY = b"\x80"
 EMPTY_TRIE_ROOT = keccak256(EMPTY)
@@ -43,7 +45,8 @@ def split_node(encoded: bytes) -> Node:
     items = []
     at = encoded[0] - 0xF6
     end = len(encoded)
-    while at < end:  # Hashes and empty items are the most common, so they come first.
+    # The cases are ordered by frequency: most items are hashes or empty.
+    while at < end:
         first = encoded[at]
         if first == HASH_PREFIX:
             size = 33
@@ -116,7 +119,9 @@ def prove(load: Load, root: Hash32, key: bytes) -> tuple[bytes, ...]:
 
 
 def leaves(load: Load, root: Hash32, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """(key, value) from the key `start` on, ascending, for keys of equal length."""
+    """Yield the trie's (key, value) pairs in ascending key order, beginning at the key
+    `start`. All keys must have the same length.
+    """
     first = start.hex()
     stack = [("", _ref_of(root))]
     while stack:
@@ -164,14 +169,22 @@ def secure_root(leaves: Mapping[bytes, bytes]) -> Hash32:
 
 
 class _Writer:
-    """Applies sorted changes to subtries. A reference is an RLP-encoded child item."""
+    """Applies sorted changes to a trie.
+
+    In its methods, a reference (`ref`) identifies a node in the form that its parent
+    stores: the RLP-encoded hash of the node, or the node's own encoding if that is
+    shorter than 32 bytes.
+    """
 
     def __init__(self, load: Load, new: dict[bytes, Node]) -> None:
         self._stored = load
         self._new = new
 
     def apply(self, ref: bytes, pairs: list[Pair], depth: int) -> bytes:
-        """Apply changes that all fall under `ref`, and return the new reference."""
+        """Apply the changes in `pairs` to the subtrie that `ref` points to, and return
+        a reference to the updated subtrie. All changed keys must belong in that
+        subtrie.
+        """
         if ref == EMPTY:
             return self._build([pair for pair in pairs if pair[1]], depth)
         node = _resolve(self._load, ref)
@@ -183,7 +196,11 @@ class _Writer:
         return self._apply_extension(part, node[1], pairs, depth)
 
     def root(self, ref: bytes) -> Hash32:
-        """Return the root hash. Even a root shorter than 32 bytes is stored by hash."""
+        """Return the root hash of the trie whose top node is `ref`.
+
+        A node shorter than 32 bytes is normally embedded in its parent, but a root node
+        is always hashed and stored.
+        """
         if ref == EMPTY:
             return EMPTY_TRIE_ROOT
         if ref[0] == HASH_PREFIX and len(ref) == 33:
@@ -232,7 +249,9 @@ class _Writer:
         return self._extend(part[:common], ref)
 
     def _build(self, pairs: list[Pair], depth: int) -> bytes:
-        """Build a subtrie that contains only `pairs`, and return its reference."""
+        """Build a new subtrie from the (path, value) entries in `pairs`, and return a
+        reference to its top node.
+        """
         if not pairs:
             return EMPTY
         first = pairs[0][0]
@@ -249,7 +268,9 @@ class _Writer:
         return self._extend(first[depth : depth + common], ref)
 
     def _collapse(self, items: list[bytes]) -> bytes:
-        """Store a branch after a deletion, collapsing it if only one item is left."""
+        """Store a branch node from which an entry was deleted. If only one entry is
+        left, replace the branch with a leaf or extension node.
+        """
         left = [at for at, item in enumerate(items) if item != EMPTY]
         if not left:
             return EMPTY
@@ -260,7 +281,12 @@ class _Writer:
         return self._extend(DIGITS[left[0]], items[left[0]])
 
     def _extend(self, part: str, child: bytes) -> bytes:
-        """Prefix `child` with the path `part`, merging unless it is a branch."""
+        """Return a reference to a node that leads through the hex path `part` to
+        `child`.
+
+        If `child` is a branch, a new extension node points to it. If it is a leaf or an
+        extension, `part` is prepended to its own path instead.
+        """
         if not part or child == EMPTY:
             return child
         node = _resolve(self._load, child)
