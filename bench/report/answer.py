@@ -52,9 +52,9 @@ def answer(result: RunResult) -> tuple[str, str]:
         return "Nothing was measured: no target could be started.", ""
     if result.is_abridged:
         return ABRIDGED, ""
-    if is_smoke_run(result):
-        return _observation(result), verdict(result)
     advice = advice_of(result)
+    if is_smoke_run(result) and advice.case is not Case.UNTOLD:
+        return _observation(result), verdict(result)
     support = [_ratios(result, advice), verdict(result)]
     return _recommendation(result, advice), " ".join(filter(None, support))
 

@@ -106,4 +106,4 @@ def test_a_death_in_an_invalid_trial_leaves_the_answer_open(tmp_path: Path) -> N
     result = analyse_run(run)
     advice = advice_of(result)
     assert (advice.case, advice.untold) == (Case.UNTOLD, ("single",))
-    assert mentions(answer(result)[1], "no valid trial", "one server")
+    assert mentions(answer(result)[0], "valid trials of single")
