@@ -38,8 +38,9 @@ CLEAR_RATIO_MIN = 2.0
 """When there are too few trials for a confidence interval, two medians count as
 different only if one is at least this many times the other.
 """
-# A chain counts as more expensive than another target only if its median latency or CPU
-# time is more than this many times the other target's.
+# Tolerance for calling a blockchain more expensive than another target. The
+# blockchain's median latency or CPU time must exceed the other target's by more than
+# this factor.
 NOTICED = 1.1
 
 
@@ -153,10 +154,11 @@ def advise(standings: Sequence[Standing], margin: float = 1.1) -> Advice:
 
 
 def _looks_dearer(one: Standing, other: Standing) -> bool:
-    """Return whether `one` has a higher median latency or CPU time than `other`.
+    """Return whether `one` has a noticeably higher median latency or CPU time than
+    `other`.
 
-    The difference need not be statistically significant. Otherwise a run with few
-    trials could recommend a chain that is in fact more expensive.
+    Statistical significance is not required. A run with few trials rarely reaches
+    significance, and could then recommend a blockchain that is in fact more expensive.
     """
     pairs = ((one.waits_ms, other.waits_ms), (one.cpu_ms, other.cpu_ms))
     return any(
@@ -166,10 +168,11 @@ def _looks_dearer(one: Standing, other: Standing) -> bool:
 
 
 def _untold(standings: Sequence[Standing]) -> tuple[str, ...]:
-    """Return the targets whose missing measurements prevent a recommendation.
+    """Return the names of the targets whose missing measurements prevent a
+    recommendation.
 
-    An unmeasured chain is included only if no other chain can be recommended. The same
-    rule applies to centralized shops.
+    Blockchains and centralized shops are considered separately. An unmeasured target
+    matters only if no target of the same kind can be recommended.
     """
     found: list[str] = []
     for is_chain in (False, True):
@@ -198,8 +201,9 @@ def _dies_better(one: Standing, other: Standing, _: float) -> bool:
     if one.death is None or other.death is None:
         return False
     if one.survives_a_liar is not other.survives_a_liar and other.death < Death.CLOSED:
-        # Between a chain and a centralized shop, only staying down counts as worse. A
-        # slower failover just reflects longer configured timeouts.
+        # Failover speed only reflects the configured timeouts. When a blockchain is
+        # compared with a centralized shop, a target therefore ranks lower only if it
+        # stays down.
         return False
     return one.death < other.death
 
@@ -223,7 +227,9 @@ BETTER: dict[Criterion, Callable[[Standing, Standing, float], bool]] = {
 
 # Summarizing each target for the recommendation. Only valid trials count, except that a
 # lost or altered order disqualifies a target even in an invalid trial.
-# A trial's `reads` field has this value if its clients verified the nodes' responses.
+#
+# PROVEN is the value of a trial's `reads` field if the clients verified the nodes'
+# responses.
 PROVEN = "proof"
 
 
@@ -287,18 +293,20 @@ def unfit_of(result: RunResult, target: TargetResult) -> Unfit | None:
 
 
 def objective_held(trials: Sequence[TrialResult]) -> bool | None:
-    """Return False if any trial missed the SLO, otherwise True if one met it, and None
-    if no trial could be judged.
+    """Return whether the trials met the SLO.
+
+    The result is False if any trial missed the SLO, and None if no trial could be
+    judged.
     """
     judged = [trial.objective.held for trial in trials]
     return False if False in judged else any(judged) or None
 
 
 def fixed_loads(result: RunResult) -> list[str]:
-    """Return the names of the loads that offer every target the same rate.
+    """Return the names of the load levels that offer every target the same rate.
 
-    The SLO is judged only at these loads. The other loads are a fraction of each
-    target's maximum throughput, and saturate the target on purpose.
+    The SLO is judged only at these levels. The other levels depend on each target's
+    maximum throughput, and saturate the target on purpose.
     """
     loads = loads_of(result.scenario)
     fixed = [load.name for load in loads if load.of_knee is None]
@@ -326,10 +334,10 @@ def death_of(result: RunResult, target: TargetResult) -> Death | None:
 def _harm(fault: FaultTimeline, is_only: bool, allowed: float) -> Death:
     """Classify the effect of one fault on customers.
 
-    Suppose that the only component of a role was killed, and nothing was served until
-    the scenario restarted it. The shop then counts as closed, because a permanent
-    failure would have kept it closed. This rule does not apply to a "crash" fault,
-    where the process restarts automatically.
+    A shop can count as closed even though it recovered. That happens if the failed
+    component had no backup, and nothing was served until the benchmark restarted the
+    component. A permanent failure would have kept such a shop closed. "crash" faults
+    are exempt from this rule, because a crashed process restarts automatically.
     """
     recovery = fault.recovery
     back_s = None if recovery is None else recovery.availability_rto_s
@@ -357,7 +365,9 @@ def who_left(fault: FaultTimeline) -> tuple[int, int]:
 def _is_only(
     result: RunResult, descriptor: Descriptor | None, fault: FaultTimeline
 ) -> bool:
-    """Return whether a fault hit every component of some role, leaving no backup."""
+    """Return whether a fault hit all components with the same role, such as all
+    databases.
+    """
     if descriptor is None:
         return False
     if fault.role == PLACE:

@@ -173,8 +173,9 @@ def used(first: Mapping[str, Any], last: Mapping[str, Any]) -> dict[str, Usage]:
 class ComponentDemand:
     """One component's resource use per order at the measured load.
 
-    The `*_per_order` fields include idle use. `demand_s` is the CPU seconds that each
-    order adds to idle use. `rest_cpu_share` is the idle CPU use in cores.
+    The `*_per_order` fields divide the total use, including idle use, by the number of
+    orders. `demand_s` is the extra CPU seconds per order, excluding idle use.
+    `rest_cpu_share` is the idle CPU use in cores.
     """
 
     name: str
@@ -227,8 +228,8 @@ def demand_of(
                 usage.written_bytes / orders,
                 None if usage.sent_bytes is None else usage.sent_bytes / orders,
                 None if usage.fsyncs is None else usage.fsyncs / orders,
-                # For a component that orders do not use, noise can make CPU time under
-                # load lower than idle CPU time.
+                # Clamp at zero. If orders do not use a component, measurement noise can
+                # make its CPU time lower under load than when idle.
                 max(0.0, usage.cpu_s - idle.cpu_s) / orders,
                 idle.cpu_s / usage.seconds,
             )

@@ -76,11 +76,11 @@ def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
         end_s = min(later, default=trial.load_s)
         until_s = impact.blocked_to_s or impact.at_s
         from_s, to_s = impact.disruption_s or (impact.at_s, until_s)
-        # If buyers were delayed only briefly at the very end of the observation, do not
-        # conclude that the target never recovered.
+        # Ignore a short disruption at the very end of the observation period. Such a
+        # disruption does not show that the target failed to recover.
         is_lasting = from_s == impact.at_s or end_s - from_s >= RECOVERED_S
-        # A target that rejects requests immediately keeps nobody waiting, so also check
-        # whether the last orders failed.
+        # A broken target may reject requests immediately, so that no buyer is seen
+        # waiting. Therefore also check whether the last orders failed.
         still_fails = not later and fault.sells_again is False and impact.left > 0
         is_down = still_fails or (impact.blocked > 0 and to_s >= end_s and is_lasting)
         seconds = None if is_down else max(0.0, to_s - from_s)
@@ -91,8 +91,10 @@ def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
 
 @dataclass(frozen=True, slots=True)
 class Experiment:
-    """One fault of the scenario, with its outages on all targets that received it.
-    `number` is its position, from 1, among a trial's faults of the same kind.
+    """One fault of the scenario, and the outages that the fault caused on each target.
+
+    `number` distinguishes faults of the same kind in a trial: 1 for the first, 2 for
+    the second, and so on.
     """
 
     load_name: str
@@ -113,8 +115,8 @@ class Experiment:
 def experiments_of(result: RunResult) -> list[Experiment]:
     """Group the run's outages by fault, in the scenario's order.
 
-    "crash" faults come last, because an automatically restarted process says less about
-    an architecture than a lost machine does.
+    "crash" faults are sorted last because they are the least informative: the crashed
+    process simply restarts.
     """
     found: dict[tuple[str, str, int], Experiment] = {}
     for target in result.measured:

@@ -75,8 +75,10 @@ class CustomerImpact:
 
 @dataclass(frozen=True, slots=True)
 class _Buyer:
-    """The time span of one buyer's order. If an earlier step of the session failed or
-    took longer than the order, the span of that step is used instead.
+    """The period during which one buyer waited for the shop.
+
+    This is normally the period of the order request. An earlier step of the session is
+    used instead if that step failed or was slower than the order.
     """
 
     began_ns: int
@@ -160,11 +162,12 @@ def _impact(
 
 
 def _longest_disruption(at_ns: int, blocked: Sequence[_Buyer]) -> tuple[float, float]:
-    """Return the start and end, in seconds, of the longest period with blocked buyers.
+    """Return the start and end, in seconds, of the longest period in which orders
+    failed or were too slow.
 
-    Waits are merged into one period only if they are less than RECOVERED_S apart. One
-    slow order long after the recovery therefore does not extend the outage. The first
-    period starts at the fault.
+    The first period starts at the fault. A gap of RECOVERED_S seconds without such
+    orders ends a period. One slow order long after the recovery therefore does not
+    extend the outage.
     """
     spans = [(at_ns, at_ns)]
     for buyer in sorted(blocked, key=lambda buyer: buyer.began_ns):
@@ -217,8 +220,10 @@ class FaultTimeline:
     impact: CustomerImpact | None = None
     """The fault's effect on buyers, or None if it was not injected."""
     sells_again: bool | None = None
-    """Whether any of the last order requests succeeded. Catalogue reads are ignored,
-    because they can succeed on a standby database or on a chain without a quorum.
+    """Whether any of the last order requests succeeded.
+
+    Catalogue reads are ignored, because they can succeed while ordering is still
+    impossible.
     """
     orders_lost: int | None = None
     """Number of acknowledged orders lost through this fault, or None if unknown."""

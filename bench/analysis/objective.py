@@ -195,8 +195,9 @@ def pauses_of(
 ) -> list[tuple[int, int]]:
     """Return the periods in which the load generator stalled for at least `pause_ms`.
 
-    The periods are sorted, disjoint (start, end) pairs in nanoseconds. The samples show
-    only the second in which a stall ended, so each period includes that whole second.
+    The periods are sorted, disjoint (start, end) pairs in nanoseconds. The end of a
+    stall is known only to the second, so each period is widened to include that whole
+    second.
     """
     found: list[tuple[int, int]] = []
     for line in lag:
@@ -219,8 +220,10 @@ def _is_under(pauses: Sequence[tuple[int, int]], record: Record) -> bool:
 
 
 class _Wait(NamedTuple):
-    """The longest latency in an order or session, whether every step succeeded, and
-    whether any step was refused.
+    """The combined result of one or more steps of a client session.
+
+    It holds the longest latency, whether every step succeeded, and whether any step was
+    refused.
     """
 
     longest_ns: int
@@ -228,7 +231,7 @@ class _Wait(NamedTuple):
     is_refused: bool
 
     def and_then(self, other: "_Wait") -> "_Wait":
-        """Return the combined result of these steps and another step of the session."""
+        """Merge this result with the result of another step of the same session."""
         return _Wait(
             max(self.longest_ns, other.longest_ns),
             self.is_ok and other.is_ok,
@@ -241,8 +244,10 @@ def _wait_of(record: Record) -> _Wait:
 
 
 def _served(waits: Iterable[_Wait], quantile: float) -> Served:
-    """Count the orders or sessions, and compute their latency at `quantile`. Refused
-    ones are left out of the latency; timed-out ones count with their full duration.
+    """Count the orders or sessions, and compute their latency at `quantile`.
+
+    The latency excludes refused requests. Timed-out requests count with their full
+    duration.
     """
     count, ok, waits_ns = 0, 0, []
     for wait in waits:

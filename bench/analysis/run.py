@@ -76,8 +76,8 @@ from chandlery.bench.workload.scenario import (
 )
 from chandlery.common.documents import read_text
 
-# By default, the load sweep tries no rate below its starting rate halved this many
-# times.
+# Number of times that the search for the maximum throughput may halve its starting
+# rate, by default.
 HALVINGS_DOWN = 4
 
 
@@ -193,8 +193,11 @@ class ProbeResult:
 
     @property
     def is_valid(self) -> bool:
-        """False if the rate was not sustained and an overloaded load generator may be
-        the cause. A sustained rate is always valid.
+        """Whether this measurement can be trusted.
+
+        A sustained rate is always trusted. A failed rate is not trusted if the load
+        generator failed a validity check, because the generator may have caused the
+        failure.
         """
         return self.sustained or all(gate.holds for gate in self.gates)
 
@@ -215,11 +218,12 @@ def _lead(probes: Sequence[ProbeResult], latency_ms: float = math.inf) -> int:
 
 
 def settled_rates(probes: Sequence[ProbeResult], repeats: int = 1) -> list[Tried]:
-    """Return the rates whose outcome is already decided by majority vote.
+    """Return the rates that need no further measurement.
 
-    Each rate is measured up to `repeats` times. A rate is decided if its remaining
-    measurements cannot change the majority, at the SLO's latency limit or at FAST_MS. A
-    tie is not a decision.
+    Each rate is measured up to `repeats` times, and the majority decides whether the
+    rate is sustained. A rate is returned once further measurements cannot change that
+    majority. The majority is checked at two latency limits: the SLO's limit and
+    FAST_MS. A tie is not a decision.
     """
 
     def is_settled(those: Sequence[ProbeResult], latency_ms: float) -> bool:
@@ -254,9 +258,8 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     judged = judge(objective, measured, raw.lag)
     first, last = backlog_ends(raw.records, start_s, end_s)
     seconds = max(end_s - start_s, 1e-9)
-    # The load generator's own delay can explain a missed SLO only if it is a
-    # substantial fraction of the latency limit. Use that fraction here, not the
-    # scenario's limit.
+    # Allow the load generator a scheduling delay of PAUSE_SHARE times the SLO's latency
+    # limit, whatever the scenario says. A smaller delay could not explain a missed SLO.
     limits = replace(USUAL, lag_p99_ms=PAUSE_SHARE * objective.order_latency_ms)
     checked = gates(raw, measured, probe.phases, limits)
     unsent = [g.sentence for g in checked if g.unit == "of all" and not g.holds]
@@ -497,8 +500,9 @@ def read_trials(
 def _torn(
     folder: RunFolder, name: str, scenario: Scenario, whole: list[TrialResult]
 ) -> list[TrialResult]:
-    """Return a list with the last interrupted trial that was not repeated later, or an
-    empty list if there is none.
+    """Return the results of the last interrupted trial, as a list of at most one item.
+
+    An interrupted trial is ignored if it was later repeated to completion.
     """
     replaced = {(trial.load_name, trial.repetition) for trial in whole}
     found = []
@@ -598,7 +602,8 @@ def _additional_cpu(trial: TrialResult) -> float | None:
     if cost is None or idle is None or not cost.orders:
         return None
     additional_s = cost.cpu_s - idle * cost.seconds
-    # At a very low load, the variation of idle CPU can exceed what the orders add.
+    # At a very low load, noise in the idle CPU use can exceed the CPU time of the
+    # orders. The difference may then be negative.
     return additional_s * 1000 / cost.orders if additional_s > 0 else None
 
 
@@ -647,10 +652,10 @@ def pooled(trials: Sequence[TrialResult], operation: str) -> LatencySummary:
 class Capacity:
     """The maximum sustained throughput at one latency limit.
 
-    The `refused_*` fields give the next higher rate that was tried, if the target
-    missed the limit at that rate. Otherwise they are None, and the throughput is only a
-    lower bound. If the load generator was the bottleneck at the next higher rate,
-    `generator_cpu_share` is its CPU use there, in cores.
+    The `refused_*` fields describe the next higher rate, at which the target missed the
+    latency limit. If there is no such rate, those fields are None and the throughput is
+    only a lower bound. `generator_cpu_share` is set only if the load generator was the
+    bottleneck at that higher rate. It gives the generator's CPU use in cores.
     """
 
     sessions_per_s: float
@@ -684,8 +689,11 @@ def capacity_of(
 
 
 def is_generator_limit(probes: Sequence[ProbeResult], latency_ms: float) -> bool:
-    """True if an overloaded load generator may explain most of the failed measurements
-    in `probes`, which all have the same rate.
+    """Return whether the load generator, rather than the target, may have limited the
+    throughput.
+
+    `probes` are measurements at one rate. The result is True if most of the
+    unsuccessful measurements also failed a validity check.
     """
     missed = [probe for probe in probes if not probe.meets(latency_ms)]
     return 2 * sum(not all(g.holds for g in p.gates) for p in missed) > len(missed)
@@ -764,8 +772,10 @@ def read_run(folder: RunFolder) -> RunResult:
 
 
 def _by_majority(target: TargetResult) -> TargetResult:
-    """Recompute a published target's maximum sustained rate, requiring a majority of
-    the measurements at that rate to pass. Earlier releases required only one to pass.
+    """Recompute the maximum sustained rate in a target's published results.
+
+    A rate counts as sustained only if most of its measurements passed. Results
+    published by earlier releases accepted a rate after a single pass.
     """
     return replace(target, knee_sessions_per_s=knee_of(settled_rates(target.probes)))
 
@@ -801,8 +811,8 @@ def _trial_of(
 ) -> TrialResult:
     """Rebuild a trial from its published values, leaving the other fields empty.
 
-    The SLO verdict is "missed" if the published latency is too high, and otherwise
-    unknown, because a latency alone cannot show that the SLO was met.
+    The SLO counts as missed if the published latency is too high. Otherwise the SLO
+    verdict is unknown, because the success rate was not published.
     """
     waits = {q: values.get(f"order_latency_ms_p{q * 100:g}") for q in QUANTILES}
     looks = {q: values.get(f"browse_latency_ms_p{q * 100:g}") for q in QUANTILES}
@@ -852,8 +862,10 @@ def _operation_of(name: str, waits: dict[float, float | None]) -> OperationResul
 
 
 def _probe_of(number: int, probe: dict[str, Any]) -> ProbeResult:
-    """Rebuild a load sweep measurement from figures.json. If it was invalid, add a
-    failed placeholder validity check, because the file does not say which check failed.
+    """Rebuild one fixed-rate measurement from figures.json.
+
+    That file does not say which validity check an invalid measurement failed. Such a
+    measurement therefore gets a placeholder for the failed check.
     """
     failed = [] if probe["valid"] else [Gate("generator", 1.0, 0.0, "")]
     return ProbeResult(

@@ -108,8 +108,8 @@ def operation_verdict(
     p99_ms = rank_quantile_ms(latencies, 0.99)
     failed_s = [s for s, e, ok in requests if not (ok and e < span.ended_s)]
     outage_s = _longest_gap([e for _, e in served], failed_s, span)
-    # Ignore requests sent just before the fault ended, because they had no time to be
-    # answered while the fault lasted.
+    # Ignore requests sent in the fault's last `limit_ms` milliseconds. Even a working
+    # target might answer those requests only after the fault has ended.
     limit_ms = max(NOTICEABLE_MS, SLOWDOWN_MAX * (usual_p99_ms or 0.0))
     judged = [
         (s, e < span.ended_s and ok)
@@ -152,8 +152,10 @@ def _word(
 def _longest_gap(
     served_s: Sequence[float], failed_s: Sequence[float], span: Span
 ) -> float:
-    """Return the longest time between two successful requests during which a request
-    failed. Quiet periods without failures do not count as outages.
+    """Return the longest outage in seconds.
+
+    An outage is a gap between two successful requests that contains at least one failed
+    request.
     """
     moments = [span.begun_s, *sorted(served_s), span.ended_s]
     gaps = [
@@ -165,8 +167,9 @@ def _longest_gap(
 
 
 def well_again_s(records: Sequence[Record], span: Span, watched_to_s: float) -> float:
-    """Return the seconds from the end of the fault until the last failed request ended,
-    considering only requests sent before `watched_to_s`.
+    """Return how many seconds after the end of the fault requests were still failing.
+
+    Requests sent at or after `watched_to_s` are ignored.
     """
     ends = [
         attempt.ended_ns / NS
@@ -271,9 +274,9 @@ def seen_of(
 def compare_orders(named: set[str], there: set[str], is_open: bool) -> tuple[int, int]:
     """Return the numbers of duplicated and lost orders.
 
-    `named` holds the orders that the page confirmed, and `there` holds the stored
-    orders. If a purchase is still pending (`is_open`), one extra stored order is
-    allowed.
+    `named` holds the orders that the storefront confirmed to the user. `there` holds
+    the orders that the shop stored. `is_open` means that a purchase is still pending,
+    so one extra stored order is allowed.
     """
     return max(0, len(there - named) - is_open), len(named - there)
 
@@ -287,9 +290,9 @@ class Cell:
     """The result of injecting one fault into one component.
 
     `office` is "primary" if the component was the primary database at the time. `asked`
-    is the component or role that was requested. If the fault could not be injected,
-    `not_run` is the reason. Times are seconds since the load on this instance of the
-    target began.
+    is the component name or role by which the component was selected. If the fault
+    could not be injected, `not_run` is the reason. Times are seconds since the start of
+    the load, which restarts whenever the target is replaced.
     """
 
     component: str
@@ -402,7 +405,9 @@ MEANING = (
     "Loses data: an acknowledged order is not there afterwards."
 )
 PAGE = ("no buying", "no looking", "pages lost", "orders twice")
-"""The table headings for browser results. The first two follow the order of KINDS."""
+"""Column headings for the browser results. The first two headings must be in the same
+order as the actions in KINDS.
+"""
 RULE = (
     "A word holds for a fault of this length: what needs longer than that to recover "
     "reads as stopped."

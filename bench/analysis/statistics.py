@@ -165,11 +165,13 @@ def rank_of(count: int) -> int:
 
 
 def ranks_among(left: int, right: int, ratios: int) -> tuple[int, int]:
-    """Return the ranks of the confidence intervals for samples of size `left` and
-    `right`, corrected for multiple comparisons.
+    """Choose the width of the confidence intervals for comparing two samples.
 
-    Lower ranks give wider intervals. The ranks are lowered until the false positive
-    rate over `ratios` comparisons is at most 5 %, or until both ranks are 1.
+    `left` and `right` are the sample sizes. The result holds one rank k per sample: the
+    interval runs from the k-th smallest to the k-th largest value. To correct for
+    multiple comparisons, the ranks are lowered, which widens the intervals. Lowering
+    stops when the false positive rate over `ratios` comparisons is at most 5 %, or when
+    both ranks are 1.
     """
     one, other = rank_of(left), rank_of(right)
     while max(one, other) > 1:

@@ -100,7 +100,8 @@ def gates(
     # After a stall, one sample can cover more than a second, so cap CPU use at one
     # core.
     cpu_shares = (min(1.0, line["generator_cpu_ms"] / 1000) for line in seconds)
-    # Validity checks that are listed only for trials with the corresponding problem.
+    # Extra validity checks, added only if the trial was interrupted or a user injected
+    # faults manually.
     special = []
     if raw.by_hand:
         special.append(Gate("parts touched by hand", raw.by_hand, 0, "times"))
@@ -345,8 +346,8 @@ def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
     the measured phase before any fault.
     """
     missed = [g for g in gates(raw, measured, phases, USUAL) if not g.holds]
-    # Only the check for an interrupted trial sets `words`. Leave it out, because an
-    # interruption says nothing about machine load.
+    # An interrupted trial does not indicate a busy machine, so drop the validity check
+    # for interruptions. It is the only check with a non-empty `words` field.
     late = tuple(gate for gate in missed if not gate.words)
     full = {
         line["second"]
@@ -695,6 +696,6 @@ def _no_audit(raw: RawTrial) -> list[Check]:
     check fails, unless the trial was interrupted.
     """
     reason = str(raw.facts.get("audit_error") or "no audit was kept")
-    # An interrupted trial may never have tried to read the orders.
+    # A trial may be interrupted before the stored orders are read back.
     is_torn = "interrupted_s" in raw.facts
     return [Check("orders read back", None if is_torn else False, reason)]
