@@ -49,8 +49,8 @@ AUDIT_PAGE = 5_000
 # Seconds to wait for a cached catalogue to expire; the shop caches it for at most 2 s.
 CATALOGUE_AGE_S = 2.5
 SIGNED_OUT = "not_signed_in"
-# A request that is refused for one of these reasons had no effect and may be resent. An
-# earlier attempt at the same operation may still have had an effect.
+# Error reasons that guarantee that the refused request had no effect, so it may be
+# resent. They say nothing about earlier attempts at the same operation.
 NOTHING_DONE = {"overloaded", "database_unavailable", "too_many_attempts"}
 # Statuses with which a proxy reports that its backend did not answer properly. The
 # request may still have had an effect.
@@ -88,13 +88,15 @@ class SignedIn:
         return self._headers[customer]
 
     async def renew(self, customer: int, refused: Mapping[str, str]) -> None:
-        """Sign a customer in again after the shop rejected the headers in `refused`.
-        All accounts that were created in the same request are renewed too. Raises
-        BenchError if the shop refuses.
+        """Sign a customer in again. `refused` holds the authorization headers that the
+        shop rejected.
+
+        Accounts are signed in by batch, so the rest of the customer's batch is signed
+        in again too. Raises BenchError if the shop refuses.
         """
         async with self._renewing:
-            # If the headers have changed, another task has already signed this customer
-            # in again.
+            # Skip the sign-in if another task has already replaced the rejected
+            # authorization headers.
             if self._headers[customer] is refused:
                 await self._renew_page(customer - customer % PROVISION_PAGE)
 
@@ -198,8 +200,9 @@ async def read_copies(
     """Return the state of each database replica that is reachable and up to date.
 
     `ask` returns the body of /admin/copies, or None if the shop has no replicas.
-    Replicas can lag behind the primary, especially after a restart. They therefore get
-    `catch_up_s` seconds to reach the log position that the primary reported first.
+    Replicas can lag, especially after a restart. This function reads the primary's log
+    position once, and waits up to `catch_up_s` seconds for the replicas to reach that
+    position.
     """
     deadline_s = time.monotonic() + catch_up_s
     wanted: int | None = None
@@ -312,8 +315,8 @@ class CentralAdapter:
         return dict(self._customers)
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Take over the account-to-customer mapping from other client instances, so
-        that `audit` recognises their orders.
+        """Use the accounts that other client instances created, so that `audit`
+        recognises their orders. `accounts` maps each account to its customer number.
         """
         self._customers = dict(accounts)
 
@@ -351,8 +354,9 @@ class CentralAdapter:
     async def _balancers_for(self, customer: int) -> list[str]:
         """Return the load balancers' URLs in the order that a customer tries them."""
         names = list(self._balancers)
-        # With geographic sites, the first load balancer is the nearest one, so use it.
-        # Without sites, spread the customers evenly over the load balancers.
+        # If the run spans several geographic sites, start with the nearest load
+        # balancer, which is listed first. Otherwise spread the customers evenly over
+        # the load balancers.
         first = names[0 if self._entrances else customer % len(names)]
         if self._names is not None:
             hosts: dict[str, str] = self._admin["dns"]["balancers"]
@@ -511,8 +515,8 @@ def _refused(reply: Reply, is_write: bool) -> Answer:
     if reason == "outcome_unknown" or reply.status in GATEWAY_STATUSES:
         outcome = Outcome.UNKNOWN if is_write else Outcome.FAILED
         return Answer(outcome, retryable=True, error=reason)
-    # A 503 with any other reason means that the load balancer had no healthy server.
-    # The request then had no effect either, and may be retried.
+    # A 503 whose reason is not in NOTHING_DONE comes from a load balancer without a
+    # healthy server. Such a request also had no effect, and may be retried.
     again = reason in NOTHING_DONE or reply.status == 503
     # A success status without a valid body leaves the outcome unknown.
     unclear = (reply.status >= 500 or reply.status < 300) and not again

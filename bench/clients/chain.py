@@ -168,8 +168,10 @@ class ChainAdapter:
         await self._every.close()
 
     async def catalogue(self) -> Sequence[Design]:
-        """Return the candle designs on sale. Also record the contract's order count,
-        money and stock, so that `audit` can report the changes since now.
+        """Return the candle designs on sale.
+
+        Also record the contract's current order count, money and stock. `audit` later
+        uses these as its starting values.
         """
         height = await newest_height(self._every)
         await all_reach(self._every, height)
@@ -216,8 +218,8 @@ class ChainAdapter:
         return dict(self._customers)
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Take over the account-to-customer mapping from other client instances, so
-        that `audit` recognises their orders.
+        """Use the accounts that other client instances created, so that `audit`
+        recognises their orders. `accounts` maps each account to its customer number.
         """
         self._customers = dict(accounts)
         self._watcher.blocks.clear()
@@ -239,9 +241,9 @@ class ChainAdapter:
         except RpcRefusal as refusal:
             answer = Answer(Outcome.FAILED, retryable=True, error=str(refusal)[:120])
         if is_write and answer.outcome is Outcome.FAILED:
-            # No node accepted this transaction. But if the customer has a later
-            # transaction, this one will be resent with it to fill the nonce gap, so it
-            # may still execute.
+            # No node accepted this transaction, but it may still execute. If the
+            # customer has a transaction with a higher nonce, the client resends this
+            # one to fill the nonce gap.
             step = operation.session, operation.position
             if self._accounts().is_waited_for(*step):
                 return replace(answer, outcome=Outcome.UNKNOWN)
@@ -288,9 +290,10 @@ class ChainAdapter:
             self._watcher.forget(oldest)
 
     def _missing_at(self, node: int, customer: int, nonce: int) -> list[Signed]:
-        """Return the customer's transactions before `nonce` that `node` has not
-        accepted, at most one batch of them. Transactions that have become final
-        meanwhile are skipped.
+        """Return the customer's pending transactions that `node` has not accepted yet.
+
+        Only nonces below `nonce` are included. The result is truncated to fit into one
+        JSON-RPC batch.
         """
         missing = []
         for earlier in self._accounts().rebroadcast(customer, nonce, node):
@@ -301,11 +304,11 @@ class ChainAdapter:
         return missing[: BATCH_MAX - 1]
 
     async def _send(self, node: int, transactions: list[Signed]) -> Answer | None:
-        """Send a customer's transactions to a node in one request.
+        """Send a customer's transactions to a node in one request, to save round trips.
 
-        The last transaction is the current one. Return its error if the node refused
-        it, and otherwise None. Using one request saves a round trip for each earlier
-        transaction.
+        The last item of `transactions` belongs to the current operation; the others
+        fill nonce gaps. Return an error if the node refused the last transaction, and
+        otherwise None.
         """
         wallets = self._accounts()
         try:

@@ -225,9 +225,10 @@ class Wallets:
 
     @contextmanager
     def attempt(self, signed: Signed) -> Iterator[None]:
-        """Reserve a transaction's nonce while the transaction is being sent. Otherwise
-        another session of the same customer could treat the nonce as unused and take
-        it.
+        """Reserve a transaction's nonce while the transaction is being sent.
+
+        A customer can have several concurrent sessions. Without the reservation,
+        another session could reuse the nonce.
         """
         self._under_way[signed.digest] += 1
         try:
@@ -273,9 +274,11 @@ class Wallets:
         return [one for one in earlier if node not in self._sent.get(one.digest, ())]
 
     def is_waited_for(self, session: Session, position: int) -> bool:
-        """Return whether this step's transaction is pending and the customer has
-        another with a higher nonce. If so, this step's transaction will be resent with
-        the later one.
+        """Return whether a session step's transaction is pending and blocks a later
+        transaction of the same customer.
+
+        The client resends a blocking transaction together with the later one, to fill
+        the nonce gap.
         """
         signed = self._used.get((session.number, position))
         waiting = self._unresolved[session.customer]
@@ -286,8 +289,8 @@ class Wallets:
         )
 
     def _give_up_unsent(self, customer: int) -> None:
-        """Free a customer's highest nonces for reuse, if their transactions certainly
-        reached no node.
+        """Discard a customer's newest transactions if they certainly reached no node,
+        so that their nonces can be reused.
         """
         waiting = self._unresolved[customer]
         while last := waiting.get(self._next_nonce[customer] - 1):
@@ -367,9 +370,11 @@ class Shop:
         return decode_result(function, bytes.fromhex(result[2:]))
 
     def take_shelves(self, shelves: Sequence[list[dict[str, int]]], scents: int) -> int:
-        """Store the designs, prices and stock from the results of the contract's
-        `shelf` function, one result per candle shape. Return the lowest stock of any
-        design.
+        """Store the catalogue's designs, prices and stock, and return the lowest stock
+        of any design.
+
+        `shelves` holds one result of the contract function `shelf` for each candle
+        shape.
         """
         self.designs = [
             Design(shape, index // scents, index % scents, sku["price"])

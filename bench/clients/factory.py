@@ -75,7 +75,9 @@ class SyntheticAdapter:
         return dict(self._customers)
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Take over the account-to-customer mapping from other client instances."""
+        """Use the accounts that other client instances created. `accounts` maps each
+        account to its customer number.
+        """
         self._customers = dict(accounts)
 
     async def perform(self, operation: Operation) -> Answer:
@@ -159,8 +161,8 @@ def make_adapter(
         [endpoint.url for endpoint in descriptor.endpoints],
         [endpoint.component for endpoint in descriptor.endpoints],
         Shop(shop_address(folder)),
-        # Skip the first account. It is the shop owner's, and sending from it here could
-        # conflict with the owner's own nonces.
+        # Skip the first account, which belongs to the shop owner. Funding customers
+        # from that account could cause nonce conflicts with the owner's transactions.
         read_funders(folder / "accounts.json")[1:],
         client,
         read_gateway(folder),
@@ -236,7 +238,9 @@ class CustomersAbroad:
         }
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Take over the account-to-customer mapping from other client instances."""
+        """Use the accounts that other client instances created. `accounts` maps each
+        account to its customer number.
+        """
         self._auditor.adopt(accounts)
 
     async def perform(self, operation: Operation) -> Answer:
@@ -259,7 +263,8 @@ class CustomersAbroad:
             line
             for place in self._places
             for line in place.observations()
-            # Skip block records; `self._auditor` has the same blocks.
+            # Skip the records that describe blocks, because `self._auditor` already
+            # reports every block.
             if "final_ns" not in line
         ]
         return [*self._auditor.observations(), *seen]

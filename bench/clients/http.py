@@ -486,8 +486,8 @@ class ConnectionLimit:
             await turn
         except asyncio.CancelledError:
             line.pop(turn, None)
-            # If a connection slot was granted just before the cancellation, give it
-            # back.
+            # This request may have been granted a connection slot just before it was
+            # cancelled. If so, release the slot.
             if not turn.cancelled():
                 self.release()
             raise

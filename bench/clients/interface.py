@@ -70,8 +70,8 @@ class Adapter(Protocol):
     and closed after the stored orders have been read back.
     """
 
-    # Whom reads rely on: the "server", one "node", a "quorum" of nodes, or a verified
-    # "proof".
+    # The source that this client trusts for reads: "server", "node" (a single node),
+    # "quorum" (several nodes) or "proof" (verified responses).
     reads: str
 
     async def open(self) -> None:
@@ -91,8 +91,11 @@ class Adapter(Protocol):
         """Map each of the target's account identifiers to its customer number."""
 
     def adopt(self, accounts: dict[str, int]) -> None:
-        """Take over the account-to-customer mapping from other client instances, so
-        that `audit` recognises their orders. Call this instead of `provision`.
+        """Use the accounts that other client instances created, so that `audit`
+        recognises their orders.
+
+        `accounts` maps each account to its customer number. Call this method instead of
+        `provision`.
         """
 
     async def perform(self, operation: Operation) -> Answer:

@@ -39,7 +39,9 @@ AGAIN_S = 0.2
 ANSWER_TIMEOUT_S = 0.5
 MISSES = 2
 FAR_RTT_MARGIN_S = 0.02
-"""A node is far if its round-trip time exceeds the nearest node's by this much."""
+"""A node counts as far away if its round-trip time is more than this many seconds above
+the nearest node's.
+"""
 TRIPS = 3
 """Number of round trips measured before a node can count as far away. A single
 measurement could be slow by chance.
@@ -98,9 +100,10 @@ class Nodes:
         return found
 
     def apart(self) -> "Nodes":
-        """Return a copy of this client with its own connection pool, so that their
-        requests do not queue behind each other. The copy shares the nodes' health
-        status, and must be opened before use.
+        """Return a copy of this client with a separate connection pool.
+
+        Requests of the copy do not queue behind requests of the original. Both clients
+        share the nodes' health status. The copy must be opened before use.
         """
         found = copy(self)
         found._http = HttpClient(self.urls, self._client)
@@ -359,11 +362,12 @@ HEIGHT_POLL_S = 0.02
 FIRST_NODE_TIMEOUT_S = 30.0
 MESSAGE_BYTES_MAX = 8 << 20
 BLOCKS_BEHIND_MAX = 10_000
-# Number of waiting client sessions to wake per event loop iteration when a block
-# arrives. Each one takes some tenths of a millisecond.
+# When a block arrives, wake this many waiting client sessions per event loop iteration.
+# Resuming a session takes a few tenths of a millisecond.
 WOKEN_TOGETHER = 3
-# Client sessions that wait for a block are woken in small groups for at most this long.
-# The rest are then woken together, because a busy chain already has its next block.
+# Time limit for waking client sessions gradually after their block arrives. The
+# remaining sessions are then woken together, because on a busy chain the next block is
+# already due.
 WAKE_TIME_MAX_NS = 100_000_000
 METHOD_NOT_FOUND = -32601
 # Initial timeout for reading a block from a node, if there are other nodes to try. It
@@ -518,8 +522,8 @@ class Watcher:
         if number <= self.height:
             return
         if farther_s := self._nodes.farther_s(node):
-            # This node is far away. Give a nearer node time to announce the same block,
-            # because receipts can be fetched faster from there.
+            # This node has a long round-trip time. Wait for a nearer node to announce
+            # the same block, because the nearer node can deliver the receipts faster.
             await asyncio.sleep(farther_s)
         while self.height < number:
             async with self._lock:
@@ -554,10 +558,11 @@ class Watcher:
     async def _tell(self, receipts: Sequence[dict[str, Any]], final_ns: int) -> None:
         """Resolve the futures of a block's transactions, all with the time `final_ns`.
 
-        The method yields to the event loop after every few futures, because waking all
-        waiting sessions together would delay other sessions that are due. After
-        WAKE_TIME_MAX_NS it stops yielding. Otherwise a busy event loop with 100
-        iterations per second would limit the measured throughput to 300 orders/s.
+        Each future wakes a client session. Waking all sessions together would delay
+        other scheduled work, so this method yields to the event loop after every few
+        futures. It stops yielding after WAKE_TIME_MAX_NS. Without that limit, a busy
+        event loop with 100 iterations per second would cap the measured throughput at
+        300 orders/s.
         """
         for count, receipt in enumerate(receipts):
             is_pause = count and not count % WOKEN_TOGETHER
