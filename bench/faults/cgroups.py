@@ -136,7 +136,9 @@ def drop_program(share: float = 1.0, ports: Sequence[int] = (), at: int = 0) -> 
 
 
 def _port_match(ports: Sequence[int], at: int) -> bytes:
-    """Return eBPF code that skips the next two instructions if a port matches."""
+    """Return eBPF code that compares a packet's port with `ports`. On a match, the
+    program jumps over the two instructions that follow this code.
+    """
     load = (
         _move(R2, at)
         + _copy(R3, FRAME)
@@ -412,8 +414,8 @@ def _remove(folder: Path) -> None:
             folder.rmdir()
             return
         if time.monotonic() > deadline:
-            # Give up rather than kill the remaining processes, which this code did not
-            # start.
+            # Leave the cgroup in place. Removing it would require killing processes
+            # that this module did not start.
             return
         time.sleep(POLL_S)
 

@@ -133,9 +133,11 @@ class Distances:
         }
 
     def _origins(self) -> Iterator[str]:
-        """Yield "name=address" for each edge server that is not at the load balancer's
-        site. The address is that of the delaying proxy through which it reaches the
-        load balancer.
+        """Yield "name=address" for each edge server at a different site from the load
+        balancer.
+
+        The address belongs to a TCP proxy that adds the delay between the two sites.
+        The edge server connects to the load balancer through that proxy.
         """
         for name, site in self.site_of.items():
             centre = self.site_of.get(BALANCER, site)
@@ -143,8 +145,11 @@ class Distances:
                 yield f"{name}={LOOPBACK}:{self._table.relays[site][centre]}"
 
     def _wanted_from(self, port: int) -> tuple[str, int] | None:
-        """Return the original destination of the redirected connection whose source
-        port is `port`, and clear its table entry.
+        """Return the original destination of a connection that was redirected to a
+        proxy.
+
+        The connection is looked up by its source port, `port`, in the shared-memory
+        table. The table entry is then cleared.
         """
         wanted = self._table.wanted[port]
         if not wanted.port:

@@ -97,10 +97,11 @@ class Relays:
         *,
         is_far: bool = True,
     ) -> int:
-        """Create a TCP proxy for one link, and return the port that `source` must dial.
+        """Create a TCP proxy for the link from `source` to `target`, and return the
+        proxy's port.
 
-        `find` is passed to `TcpRelay`. Packet-level emulation is used only if `is_far`
-        is set, which marks a link between two sites.
+        `find` is passed to `TcpRelay`. `is_far` marks a link between two geographic
+        sites. Only such links may use packet-level emulation.
         """
         make = self._wires.relay if self._wires is not None and is_far else TcpRelay
         relay = make(f"{source}>{target}", host, port, find)
@@ -122,8 +123,10 @@ class Relays:
         return [self._by_link[pair] for pair in pairs if pair in self._by_link]
 
     def split(self, side: set[str], by: object = None) -> int:
-        """Cut every link between the components in `side` and the others, and return
-        the number of links cut. Passing the same `by` value to `heal` undoes only this
+        """Partition the components in `side` from all other components, and return the
+        number of links cut.
+
+        `by` is a tag for this fault. Pass the same tag to `heal` to undo only this
         fault.
         """
         return self._apply(
@@ -151,8 +154,8 @@ class Relays:
             relay.forth.way_s = relay.back.way_s = way_s(*link)
 
     def heal(self, by: object = None) -> None:
-        """Undo the faults that were applied with the given `by` value. If `by` is None,
-        undo all faults.
+        """Undo the link faults that carry the tag `by`, or all link faults if `by` is
+        None.
         """
         self._faults = [one for one in self._faults if by not in (None, one[0])]
         self._settle()
@@ -300,8 +303,8 @@ class FaultInjector:
         if kind == "pause":
             await self._control.resume(component)
         elif kind == "kill":
-            # The restart may succeed even if the request times out. `self.running()`
-            # checks later.
+            # Ignore a failed restart request, because the restart may succeed despite a
+            # timeout. `self.running()` later checks that the component is up.
             with suppress(ControlError):
                 await self._control.restart(component)
         elif kind == DISK_FULL:
@@ -319,8 +322,8 @@ class FaultInjector:
     async def _begin(self, kind: str, component: str, method: str) -> None:
         control, equipment = self._control, self._equipment
         if kind == "kill":
-            # -1 disables the automatic restart, which would hide the effect of the
-            # failure.
+            # The argument -1 disables the supervisor's automatic restart, so that the
+            # component stays down.
             await control.kill(component, -1)
         elif kind == "crash":
             await crash(control, component)
