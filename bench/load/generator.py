@@ -157,8 +157,8 @@ class Deadlines:
     def within(self, timeout_s: float) -> "_Deadline":
         """Return a context manager that times out the current task."""
         deadline, due_s = _Deadline(), time.monotonic() + timeout_s
-        # Discard up to two deadlines of finished requests for each new deadline. This
-        # spreads the cleanup evenly and avoids long pauses.
+        # Each call also removes up to two obsolete deadlines from the heap. Cleaning up
+        # in small steps avoids long pauses.
         for _ in range(2):
             if self._due and self._due[0][2].task is None:
                 heapq.heappop(self._due)
@@ -311,12 +311,14 @@ def new_loop() -> asyncio.AbstractEventLoop:
 SESSIONS_UNDER_WAY_MAX = 20_000
 CORE_SHARE_MAX = 0.85
 CORE_BURST_S = 0.05
-"""The load generator may use the fraction CORE_SHARE_MAX of a core, plus a burst of
-this many CPU seconds. Beyond that, it drops new sessions.
+"""CPU seconds that the load generator may use in a burst, beyond its steady allowance
+of CORE_SHARE_MAX of a core.
 
-A saturated generator would read responses only after their timeouts, so any target
-would seem to collapse. The limit does not apply after a fault. Retries against a failed
-server can saturate any core, and dropping sessions would understate the fault's impact.
+Above this limit, the generator drops new sessions. A saturated generator would read
+responses too late, and even a healthy target would seem to time out.
+
+The limit does not apply after a fault. Retries against a failed server can saturate any
+core, and dropping sessions would understate the fault's impact.
 """
 TICK_MS = 10.0  # the interval between samples of the event loop's lag
 CUT_SHORT = Answer(Outcome.UNKNOWN, error=INTERRUPTED)
@@ -399,8 +401,10 @@ class Generator:
             self._end_at(min(self._last_step_ns, self._clock.now_ns()))
 
     def _end_at(self, end_ns: int) -> None:
-        """Start no further step after `end_ns`. Responses are awaited for twice the
-        SLO's latency limit after that; a later response would miss the SLO anyway.
+        """Stop starting new operations at `end_ns`.
+
+        Operations in progress then get twice the SLO's latency limit to finish. A later
+        response would miss the SLO anyway.
         """
         slo_ns = int(self._scenario.objective.order_latency_ms * NS_PER_MS)
         self._last_step_ns, self._last_answer_ns = end_ns, end_ns + 2 * slo_ns
@@ -540,8 +544,9 @@ class Generator:
             return False
         again_ns = self._clock.now_ns() + int(_backoff_ms(rule, operation) * NS_PER_MS)
         if again_ns >= patience_ns:
-            # There is no time for another attempt. Still wait until the deadline, so
-            # that the recorded latency is the client's full waiting time.
+            # The next retry would start after the operation's deadline. Wait until that
+            # deadline anyway, so that the recorded latency covers the client's whole
+            # timeout.
             await self._clock.sleep_until(patience_ns)
             return False
         await self._clock.sleep_until(again_ns)
@@ -630,8 +635,9 @@ async def watch_lag(clock: Clock, out: LineWriter) -> None:
                 write()
                 second = now_ns // NS_PER_S
             lags_us.append(max(0, now_ns - due_ns) // 1000)
-            # Advance from the scheduled time, not from now, so that a long stall is
-            # recorded once for every tick that it covered.
+            # Compute the next wake-up from the previous scheduled time, not from the
+            # current time. A long stall then produces one lag sample for every missed
+            # tick.
             due_ns += tick_ns
     except asyncio.CancelledError:
         write()  # the last, partial second

@@ -299,8 +299,8 @@ class LoadWorker:
             timer.close()
             history.close()
             lag.close()
-        # Leave out block records. All generators see the same blocks, and the
-        # coordinating process records them once.
+        # Leave out the records that describe blocks. All load generators see the same
+        # blocks, so only the coordinating process records them.
         seen = [line for line in self._adapter.observations() if "final_ns" not in line]
         report.observations.extend(seen)
         return Done(report, self._sizes())
@@ -678,8 +678,8 @@ async def _offset(member: LoadWorker, number: int) -> Offset:
     for _ in range(PINGS):
         asked_ns = time.monotonic_ns()
         theirs = await _soon(member.now(), number)
-        # Read the wall clock before the monotonic clock, so that a stall between the
-        # two reads is included in the measured round-trip time.
+        # Read the wall clock first. The monotonic reading below ends the round trip, so
+        # any pause between the two readings counts towards the error bound.
         wall_ns = time.time_ns()
         pings.append(Ping(asked_ns, time.monotonic_ns(), wall_ns, *theirs))
     return offset_of(pings)
