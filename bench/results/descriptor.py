@@ -52,7 +52,9 @@ OPTION_PHRASES = {
     r"validators-.*-proven\b": " whose customers verify it",
     r".*-detect-(\d+)s\b": r" with a detection timer of \1 s",
 }
-"""The phrase that each option in a target's name adds to its description."""
+"""Maps each suffix of a target's name, such as "-detect-20s", to a phrase for the
+target's description.
+"""
 
 
 def plain_name_of(descriptor: Mapping[str, Any], name: str) -> str:
@@ -223,9 +225,9 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
     )
     fields.finish()
     if world == "central" and not descriptor.component_with(("database",)):
-        # The shop uses an external PostgreSQL server, which is not one of its
-        # components. Drop the links to that server, because faults cannot be injected
-        # into them.
+        # This shop uses an external PostgreSQL server, which the benchmark does not
+        # control. Drop the network links to that server, because no fault can be
+        # injected there.
         links = tuple(link for link in descriptor.links if link.target != "database")
         descriptor = replace(descriptor, links=links)
     _validate_names(descriptor, where)
@@ -293,13 +295,14 @@ def _validate_names(descriptor: Descriptor, where: str) -> None:
         raise BenchError(f"{where}: component '{unknown[0]}' is not in components")
 
 
-# The components and roles of each centralized topology. They are duplicated here
-# because the benchmark does not import the shop's code. A test checks that the two
-# copies match.
+# The following constants list the components and roles of each centralized topology.
+# The shop's code defines the same data, but the benchmark does not import that code. A
+# test checks that the two copies match.
 PRIMARY = "primary"  # whichever database is currently the primary
 STANDBY = "standby"  # any database of a cluster that is not the primary
 PLACE = "place"  # The role recorded for a fault that hits a whole geographic site.
-# Maps component names to roles. "primary" is listed as a component of its own.
+# Maps component names to roles. The current primary database appears as an extra entry
+# named "primary".
 ComponentRoles = Mapping[str, str]
 
 _CLUSTER = {**dict.fromkeys(("db1", "db2", "db3"), "database"), PRIMARY: PRIMARY}

@@ -516,8 +516,8 @@ def plain(value: object) -> Any:
 def restored(kind: Any, data: Any) -> Any:
     """Rebuild a value of type `kind` from JSON data.
 
-    Missing dataclass fields take their defaults. Objects that `plain` replaced with
-    null, such as histograms, become new empty instances.
+    Missing dataclass fields take their defaults. Some objects, such as histograms, are
+    stored as null. Those objects are restored as empty instances.
     """
     inner = get_args(kind)
     origin = get_origin(kind)
@@ -631,8 +631,8 @@ def cpu_model() -> str:
 
 KEPT_MAX = 200_000
 NONE = -1  # stands for None in a column of times or order numbers
-# In the column of order ids, marks an id that is not an integer and is stored
-# separately.
+# Placeholder in the integer column of order ids. The real id is not an integer, and is
+# stored separately.
 ODD = -2
 REFERENCE_BYTES = 32
 NUMBERS = ("session", "customer", "intended_ns", "sent_ns", "accepted_ns", "final_ns")
