@@ -66,8 +66,8 @@ START_TIMEOUT_S = 120.0
 PROBE_TIMEOUT_S = 2.0
 POLL_S = 0.1
 LISTENS = re.compile(r"^(http://127\.0\.0\.1:[0-9]+)$", re.MULTILINE)
-# Maximum path length of the system's temporary folder. A Unix socket path has at most
-# 107 bytes, and HAProxy's socket lies up to 66 bytes below that folder.
+# Maximum length of the temporary folder's path. A Unix socket path may have 107 bytes,
+# and the path of HAProxy's socket adds up to 66 bytes to the folder's path.
 TEMPORARY_BYTES_MAX = 40
 INIT_TIMEOUT_S = 90.0
 # Matches a peer in the [p2p] section of node.toml: "0x<address>@host:port".
@@ -229,7 +229,8 @@ class Launcher:
         if self._sites:
             await self._put_apart()
         has_relays = "delay" in faults or (cuts_links and equipment.cgroups is None)
-        # With geographic sites, the links between sites already go through TCP proxies.
+        # A target with several geographic sites needs no extra TCP proxies. The links
+        # between its sites already have them.
         has_relays = has_relays and not self._sites
         has_disks = DISK_FULL in faults and no_disks() is None
         if self.spec.kind != "validators" or not (has_relays or has_disks):

@@ -57,9 +57,9 @@ DEVELOPMENT_ACCOUNTS = 10
 # Chain ids of development chains: 1337 is geth --dev, and 31337 is anvil, Hardhat and
 # `chandlery dev`.
 DEVELOPMENT_CHAINS = (1337, 31337)
-GIFT_WEI = (
-    900 * 10**18
-)  # Sent to each of ten accounts; one development account can afford the total.
+# Wei to send to each of the ten standard development accounts. The node's own account
+# can afford all ten transfers.
+GIFT_WEI = 900 * 10**18
 PAID_TIMEOUT_S = 30.0
 POLL_S = 0.1
 
@@ -183,9 +183,9 @@ async def funded_accounts_file(
     """Return the path of a file with at least two funded accounts, or raise
     TargetError.
 
-    `named` is the file that the user gave, or "". `beside` is the file next to the
-    descriptor. Without either, the standard development accounts are written to
-    `folder`.
+    The first choice is `named`, the path that the user gave ("" if none). The second
+    choice is `beside`, the accounts file next to the target's descriptor. If neither is
+    available, the standard development accounts are written to a file in `folder`.
     """
     path = Path(named) if named else beside
     is_development = path is None or not (path.is_file() or named)
