@@ -206,8 +206,8 @@ class RetryRule:
     """The delay before the next attempt."""
     jitter: Annotated[float, Within(0, 1)] = 0.0
     """The fraction of the retry delay that is random, so that clients do not all retry
-    at the same time. If a scenario file sets every setting that is not optional, the
-    default is 0.
+    at the same time. The default is 0 in a fully specified scenario file, meaning one
+    that sets every non-optional setting.
     """
 
 
@@ -250,8 +250,8 @@ class Fault:
     client has finished.
     """
     targets: tuple[str, ...] = ()
-    """The targets into which this fault is injected. An empty list means every target
-    that is not listed in another fault's `targets`.
+    """The targets into which this fault is injected. If the list is empty, the fault
+    applies to every target that no other fault names.
     """
     hold_s: SomeSeconds | None = None
     """A replacement for `phases.after_fault_s` in trials with this fault."""
@@ -497,8 +497,9 @@ def loads_of(scenario: Scenario) -> tuple[Load, ...]:
 def faults_for(scenario: Scenario, target: str, trial: str = "") -> tuple[Fault, ...]:
     """Return the faults to inject into a target.
 
-    These are the faults that list the target or, if there are none, the faults that
-    list no targets. Only faults whose `trial` field equals `trial` are considered.
+    Only faults whose `trial` field equals `trial` are considered. If some of these
+    faults name the target in their `targets` field, they are returned. Otherwise the
+    faults with an empty `targets` field are returned.
     """
     faults = [fault for fault in scenario.faults if fault.trial == trial]
     named = tuple(fault for fault in faults if target in fault.targets)
@@ -540,8 +541,8 @@ def probe_scenario(scenario: Scenario, sessions_per_s: float) -> Scenario:
     measurement lasts long enough to estimate the SLO's latency quantile.
     """
     assert scenario.knee is not None, "a scenario without a sweep has no probes"
-    # The quantile needs ten orders above it. Plan for 10 % more orders than that
-    # requires, because arrivals are random.
+    # Estimating a latency quantile needs ten samples above that quantile. Add a 10 %
+    # margin to the required number of orders, because arrivals are random.
     needed = 1.1 * (10 / (1 - scenario.sweep_objective.order_quantile))
     orders_per_s = sessions_per_s * scenario.orders_per_session
     needed = scenario.knee.orders or needed
@@ -660,8 +661,8 @@ class GeneralSettings:
     targets: tuple[str, ...]
     """The targets to measure, unless `--target` is given."""
     client: Annotated[str, OneOf(*CLIENTS)] = CLIENTS[0]
-    """The HTTP library that the load generator uses. If a scenario file sets every
-    setting that is not optional, the default is `aiohttp`.
+    """The HTTP library that the load generator uses. The default is `aiohttp` in a
+    fully specified scenario file, meaning one that sets every non-optional setting.
     """
     past_orders: Annotated[int, Within(0, PAST_ORDERS_MAX)] = 0
     """Number of orders that are placed before the load starts, to give the shop a

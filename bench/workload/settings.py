@@ -20,9 +20,10 @@ Tables: TypeAlias = dict[str, Any]
 SHIPPED = Path(__file__).parent / "scenarios"
 DEFAULTS = Path(__file__).with_name("defaults.toml")
 PREFERRED: Tables = {"client": "httptools", "retry": {"jitter": 0.5}}
-"""Defaults for optional settings, applied only if a scenario file also relies on
-another default or on `extends`. A fully specified file gets aiohttp and no retry
-jitter.
+"""Preferred defaults for the HTTP library and the retry jitter.
+
+They apply only to scenario files that use `extends` or rely on some other default. A
+fully specified file gets aiohttp and no retry jitter instead.
 """
 
 
@@ -67,9 +68,9 @@ def _merged(base: Tables, own: Tables) -> Tables:
         if isinstance(below, dict) and value is False:
             del merged[key]
         elif isinstance(below, dict) and isinstance(value, dict):
-            # [arrivals] can be a constant rate, a daily curve or a list of points. If
-            # the file uses a different form than the base, replace the table instead of
-            # merging it.
+            # The [arrivals] table has three forms: a constant rate, a daily curve or a
+            # list of points. Different forms cannot be merged, so a table in a
+            # different form replaces the inherited table.
             is_other_form = key == "arrivals" and below.keys().isdisjoint(value)
             merged[key] = value if is_other_form else below | value
     return merged
