@@ -109,7 +109,7 @@ def open_chromium(prepare: Callable[[ChromeOptions], None] | None = None) -> Chr
     options.binary_location = browser
     for flag in ("--headless=new", "--disable-dev-shm-usage", "--lang=en"):
         options.add_argument(flag)
-    # Stop each window from loading two hidden pages for its address bar.
+    # Chromium loads two hidden pages for each window's address bar. Turn that off.
     options.add_argument(f"--disable-features={ADDRESS_BAR}")
     # Turn off the animated candle flame, which would be rendered in software at 60
     # frames per second.
@@ -158,8 +158,8 @@ class Page:
     unknown: str = ""
     """The page's text about purchases whose outcome is unknown."""
     found: int = 0
-    """The number of an order whose confirmation was lost and which the page found
-    later, or 0.
+    """The id of an order that the storefront found after the order's confirmation was
+    lost. 0 if there is no such order.
     """
     listed: Sequence[int] = ()
     shows_price: bool = False
@@ -383,10 +383,10 @@ class PageVisits:
         return True
 
     async def count_orders(self, source: OrderSource) -> tuple[int, int]:
-        """Count the browser's orders that were duplicated or lost since the last call.
+        """Return the numbers of duplicated and lost browser orders since the last call.
 
-        Return (duplicated, lost). Buying is paused while the stored orders are read,
-        unless the current purchase hangs.
+        The simulated buyer is paused while the stored orders are read. If the buyer's
+        current purchase hangs, the orders are read without waiting for that purchase.
         """
         turn, is_open = self._turns["buy"], False
         try:

@@ -146,8 +146,9 @@ def cells_of(scenario: Scenario, targets: Sequence[str], seed: int) -> list[Cell
 def fault_cells(
     scenario: Scenario, specs: Sequence[TargetSpec], seed: int
 ) -> list[Cell]:
-    """Plan the extra trials for faults that the scenario assigns to a trial of their
-    own. Such a trial is planned only on the targets to which its faults apply.
+    """Plan the extra trials for faults whose `trial` field is set.
+
+    A target gets such a trial only if the trial's faults apply to that target.
     """
     cells = []
     for number, name in enumerate(scenario.fault_trials, len(loads_of(scenario))):
@@ -186,9 +187,8 @@ def probe_seed(seed: int, number: int) -> int:
 def rate_after(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | None:
     """Return the next rate for the load sweep to try, or None if it is finished."""
     assert scenario.knee is not None, "the scenario was checked when it was read"
-    # If the last rate failed only because the backlog of requests grew, try that rate
-    # once more. A single short stall near the end of a measurement can cause such
-    # growth.
+    # Measure a rate once more if it met the SLO but the backlog of requests grew. A
+    # single short stall near the end of a measurement can cause such growth.
     rates = [probe.sessions_per_s for probe in probes]
     if probes and probes[-1].missed_only_by_backlog and rates.count(rates[-1]) == 1:
         return rates[-1]
@@ -408,15 +408,16 @@ class Campaign:
         self._cells = cells_of(scenario, list(self._targets), int(manifest["seed"]))
         self._cells += fault_cells(scenario, specs, int(manifest["seed"]))
         if all(self._targets[cell.target].tries.get(cell.key) for cell in self._cells):
-            # Every trial has been tried, so this resumed run only repeats invalid
-            # trials. Give it a fresh time budget.
+            # This run is being resumed, and every trial has been attempted. Only
+            # invalid trials are left to repeat, so restart the time budget.
             self._spent_before_s = 0.0
 
     async def run(self) -> None:
         """Run all trials and load sweeps that have not been completed yet."""
         is_short = len(self._cells) == len(self._targets)
-        # Do not move a chain's trial forward while the native executor is being
-        # installed, because that trial would have to wait for the installation.
+        # Keep the planned order while the native EVM executor is being installed in the
+        # background. An early blockchain trial would have to wait for that
+        # installation.
         if is_short and not self.beside.runs:
             kinds = {n: s.spec.kind == "validators" for n, s in self._targets.items()}
             self._cells = both_worlds_first(self._cells, kinds)
@@ -434,8 +435,8 @@ class Campaign:
             raise
         finally:
             self._terminal.prefix = ""
-            # If the disk is full, the manifest saved after the last trial stays in
-            # place.
+            # Ignore a failed save, such as on a full disk. The manifest was already
+            # saved after the last trial.
             with suppress(StorageError):
                 self.save()
 
@@ -460,14 +461,14 @@ class Campaign:
         """Start a target once, and search for its maximum sustained rate."""
         shares = {load.name for load in self._scenario.loads if load.of_knee}
         if any(name in shares for name, _ in state.tries):
-            # Trials have already run at fractions of the maximum rate, so keep that
-            # maximum.
+            # Do not search again. Earlier trials derived their rates from the maximum
+            # throughput, so that value must not change.
             return
         if rate_after(self._scenario, state.probes) is None:
             state.facts["knee_sessions_per_s"] = knee_of(settled_rates(state.probes))
             return
-        # Wait for any background installation, because it is not paused during this
-        # sweep.
+        # Wait for any background package installation to finish. It would otherwise
+        # keep running and distort the throughput measurements.
         await self._let_install()
         self._say_pace(f"{state.spec.name}, load sweep", self._left_s())
         try:
@@ -596,8 +597,8 @@ class Campaign:
         """Start a target with support for injecting `faults`; stop it on exit."""
         log_folder: Path = self._folder.target(state.spec.name)
         kinds = {fault.kind for fault in faults}
-        # Check all faults of the scenario, not only this trial's, so that every trial
-        # runs with the same cgroup setup.
+        # Decide from the whole scenario whether network faults are needed. All trials
+        # then use the same cgroup setup, even those without network faults.
         cuts_links = any(f.kind in LINK_FAULTS for f in self._scenario.faults)
         sites = self._scenario.sites
         spec = _spec_for(state.spec, faults) or state.spec
@@ -609,8 +610,9 @@ class Campaign:
             start_s = time.monotonic() - began_s
             described = running.descriptor.as_json()
             if spec is not state.spec and state.facts["descriptor"]:
-                # This trial overrides the target's failure-detection timeouts. Keep the
-                # default timeouts in the target's saved description.
+                # This trial overrides the target's failure detection timeouts, which
+                # are listed under "software". Save the default timeouts instead of the
+                # overrides.
                 described["software"] = state.facts["descriptor"]["software"]
             state.facts["descriptor"] = described
             state.facts.setdefault("start_s", start_s)
@@ -641,11 +643,11 @@ class Campaign:
     # The time budget
 
     def _has_time_for(self, cell: Cell, tries: int) -> bool:
-        """Return whether a trial may run.
+        """Return whether a trial may run within the time budget.
 
-        The first trial of every load ignores the time budget, so that the last target
-        is not skipped. A trial whose load is a fraction of the maximum sustained rate
-        cannot run if the load sweep found no such rate.
+        The first trial of each load and target ignores the budget, so that no target is
+        skipped. Some trials derive their rate from the target's maximum throughput.
+        Those trials cannot run if no maximum was found.
         """
         state = self._targets[cell.target]
         if cell.load.of_knee and not state.facts.get("knee_sessions_per_s"):

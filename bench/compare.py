@@ -133,8 +133,8 @@ def run(arguments: argparse.Namespace) -> int:
         str(arguments.accounts),
         crew,
         getattr(arguments, "beside", 0),
-        # Serve the live page only for `chandlery compare`, the one command with
-        # --resume.
+        # Only `chandlery compare` serves a web page with live progress. That command is
+        # recognised by its --resume option.
         is_live=hasattr(arguments, "resume"),
     )
     folder = new_folder(request)
@@ -143,9 +143,11 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _check_generators(crew: WorkerSettings | None, places: int) -> None:
-    """Raise BenchError unless the load generators are local and their number is a
-    multiple of the number of sites. Each generator simulates the clients of one site,
-    and connects through TCP relays on this machine.
+    """Check that the load generator settings suit a run with several geographic sites.
+
+    The generators must be local, because they connect through TCP proxies on this
+    machine. Each generator serves one site, so their number must be a multiple of the
+    number of sites. Raises BenchError otherwise.
     """
     if crew is None:
         return
@@ -468,8 +470,8 @@ def _fault_problems(
 ) -> Problems:
     """Collect the errors in a scenario's faults.
 
-    `is_whole` says whether `specs` contains all targets of the run. If it does not, the
-    check that each fault matches some component is skipped.
+    `is_whole` says whether `specs` contains all targets of the run. Only then is it an
+    error for a fault to match no component.
     """
     problems = Problems()
     if not scenario.faults:
@@ -482,9 +484,9 @@ def _fault_problems(
                 is_hit = fault.site or {*fault.roles} & {*roles_of([parts[spec.name]])}
                 if is_hit and fault in faults_for(scenario, spec.name, fault.trial):
                     with_detection(spec, fault.detection_s)
-            # A fault that hits a whole site always affects something, so it needs no
-            # check. A fault with its own trial may match no component: that trial is
-            # then skipped, so that --target works with any shipped scenario.
+            # Two kinds of fault need not match a component. A fault with `site` set
+            # always affects that site. A fault with `trial` set is skipped if nothing
+            # matches, so that --target works with any shipped scenario.
             if not fault.site:
                 _check_names(fault, parts, place)
             if is_whole and not fault.site and not fault.trial:

@@ -169,9 +169,9 @@ class Session:
         network fault is requested and cannot be injected.
         """
         equipment = self.running.equipment
-        # Give each injector its own `Cgroups` object. Undoing a fault removes all
-        # packet filters of that object, which would also undo the faults of other
-        # injectors.
+        # Give each fault injector its own `Cgroups` object. Undoing a fault removes all
+        # packet filters of a `Cgroups` object. With a shared object, one injector would
+        # undo the faults of the others.
         if equipment.cgroups is not None:
             cgroups = Cgroups(equipment.cgroups.folder)
             self._closing.callback(cgroups.close)
@@ -453,11 +453,12 @@ class SteadySession(Session):
 def works_since(
     records: Sequence[Record], operations: Sequence[str], now_s: float
 ) -> float | None:
-    """Return the time since which all operations have worked, or None if they do not.
+    """Return the time since which the target has been healthy, or None if it is
+    unhealthy.
 
-    The result is the time of the last recent failure, or 0 if there was none. Every
-    kind of operation must also have succeeded recently. The absence of failures is not
-    enough, because a hanging request has not failed yet.
+    The result is the time of the last recent failure, or 0 if there was none. The
+    target is healthy only if every kind of operation has succeeded recently. The
+    absence of failures is not enough, because a hanging request has not failed yet.
     """
     failed_s, served = 0.0, dict.fromkeys(operations, 0.0)
     for record in reversed(records):

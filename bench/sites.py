@@ -194,7 +194,8 @@ def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
         # Put edge servers at sites other than the load balancer's site.
         elif role == EDGE:
             stands = cycle(nearest_to_all(sites, 1 + len(names))[1:])
-        # Use two regions: the central site, and the site of the first standby database.
+        # Alternate between two sites: the site nearest to the customers on average, and
+        # the site of the first standby database.
         elif is_regional:
             stands = cycle([centre, elsewhere[0]])
         site_of |= dict(zip(names, stands, strict=False))

@@ -207,8 +207,9 @@ async def run_matrix(plan: SpofPlan, terminal: Terminal) -> Matrix:
 async def _one_stage(
     plan: SpofPlan, number: int, done: list[Cell], terminal: Terminal
 ) -> tuple[Matrix, bool]:
-    """Start the target, and inject the remaining faults until it fails to recover from
-    one. Return the results so far, and whether all faults have been tested.
+    """Start the target and inject the untested faults, stopping if it fails to recover.
+
+    Return the results so far, and whether all faults have been tested.
     """
     stage_name = f"stage-{number}"
     load = SteadyLoad(
@@ -240,8 +241,8 @@ async def _one_stage(
             shown.cells.append(dataclasses.replace(cell, stage=stage_name))
             if cell.not_run is None and cell.well_again_s is None:
                 break
-    # Judge the faults only now that the load has ended, because operations in progress
-    # are not recorded until they finish.
+    # Evaluate the faults only after the load has ended, because operations in progress
+    # have no record yet.
     usual = usual_p99s(session.records, session.operations, shown.quiet)
     judged = [
         judge(cell, session.records, session.operations, usual) for cell in shown.cells
@@ -312,12 +313,13 @@ async def break_part(
     limits_s: tuple[float, float],
     until: Callable[[float, float], Awaitable[object]] | None = None,
 ) -> Cell:
-    """Inject a fault, undo it once every operation works again, and await recovery.
+    """Inject a fault, undo it, and wait for the target to recover.
 
     `asked` is a component name or "primary". `limits_s` holds the fault's minimum and
-    maximum duration. The optional callback `until` is awaited before the fault is
-    undone. Its arguments are the fault's start time and the seconds left of the maximum
-    duration.
+    maximum duration. Within those limits, the fault is undone as soon as every
+    operation works again. The optional callback `until` is awaited before the fault is
+    undone. The callback receives the fault's start time and the seconds left of the
+    maximum duration.
     """
     holder = await session.holder(PRIMARY)
     component = (holder or asked) if asked == PRIMARY else asked

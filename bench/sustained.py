@@ -325,9 +325,11 @@ async def paced(
     nodes: Nodes,
     send: Callable[[int, float], Coroutine[Any, Any, None]],
 ) -> float:
-    """Call `send(node, planned_time)` for each batch at its scheduled time, without
-    waiting for earlier calls. When all calls have finished, return the time at which
-    the last call started.
+    """Call `send(node, planned_time)` for each batch of orders at the batch's scheduled
+    time.
+
+    The calls run concurrently, and this function waits for all of them. It returns the
+    time at which the last call started.
     """
     begun, step = time.monotonic(), 0
     try:
@@ -444,9 +446,12 @@ class Line:
         self._is_worked_off = False
 
     async def offer(self, orders: Iterable[Signed]) -> None:
-        """Submit orders, or queue them if earlier orders are waiting to be resent. The
-        call that first meets a temporary refusal resends the whole queue before it
-        returns.
+        """Submit orders to the node, and resend those that the node refuses
+        temporarily.
+
+        Only one call at a time resends orders, and that call returns when it has
+        finished the retry queue. Concurrent calls just add their orders to the queue
+        and return.
         """
         part = list(enumerate(orders, self._offered))
         self._offered += len(part)
@@ -616,8 +621,8 @@ class Load:
     progress: Progress
     attempts: int = 0
     accepted: dict[str, float] = field(default_factory=dict)
-    """For each accepted order, by hash: the scheduled `time.monotonic` time of the
-    attempt that the node accepted.
+    """Maps the hash of each accepted order to the scheduled time of the successful
+    submission, on the `time.monotonic` clock.
     """
     refused: Counter[str] = field(default_factory=Counter)
     unanswered: Counter[str] = field(default_factory=Counter)

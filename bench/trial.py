@@ -84,8 +84,8 @@ ENDS_PROCESSES = (DISK_FULL, FSYNC_ERROR)
 LOOKERS = 4
 IDLE_S, LOOKING_S = 0.5, 1.0
 IDLE_SHARE, IDLE_S_MAX = 0.2, 5.0
-"""Idle CPU use is measured for IDLE_SHARE of the duration of the fault-free phase, but
-for at least IDLE_S and at most IDLE_S_MAX seconds.
+"""The duration of the idle CPU measurement is IDLE_SHARE times the duration of the
+fault-free phase. The result is clamped between IDLE_S and IDLE_S_MAX seconds.
 """
 PAST_BUYERS = 50
 PAST_ATTEMPTS = 5
@@ -287,13 +287,11 @@ async def _show(session: Session, load: Load) -> None:
 
 
 async def _give_up(session: Session, load: Load, visits: Sequence[Visit]) -> float:
-    """Stop the load once it can no longer meet the SLO, and return the time of the
-    stop.
+    """Stop the load once the SLO can no longer be met, and return the time of the stop.
 
-    An SLO at quantile q allows a fraction 1-q of the orders to be late. Once more than
-    that fraction of all planned orders are late, continuing would only fill the
-    target's queues. The later analysis still decides from the samples whether the SLO
-    was met.
+    For example, a p99 SLO allows 1 % of the orders to be late. The load stops when more
+    than 1 % of all planned orders have been late, because continuing would only fill
+    the target's queues. The SLO verdict itself is computed later, from the samples.
     """
     scenario = session.scenario
     planned = sum(
@@ -319,8 +317,8 @@ async def _meter(session: Session, control: Control) -> None:
     end of the baseline (the measured phase before any fault).
     """
     phases = session.scenario.phases
-    # Labels for the samples at phase boundaries. If the load and the baseline phase end
-    # at the same time, "baseline_end" overwrites "load_end".
+    # Maps the time of each phase boundary to a label for the resource sample taken
+    # then. If two boundaries coincide, "baseline_end" replaces "load_end".
     marks = {
         phases.load_s: "load_end",
         phases.warmup_s: "baseline_start",
@@ -444,8 +442,9 @@ class FaultSchedule:
             try:
                 await self._control.restart(name)
             except ControlError:
-                # The restart may succeed even if the request times out; the loop below
-                # checks.
+                # Ignore a failed restart request, because the restart may succeed
+                # despite a timeout. The loop below checks that the component is
+                # running.
                 continue
         waiting = dict(self._dead)
         deadline_ns = self._clock.now_ns() + int(RUNNING_TIMEOUT_S * NS_PER_S)
