@@ -32,8 +32,8 @@ OTHER_SITES = ("cross-site", "same-site")
 machine is "same-site", but has a different origin.
 """
 MAX_LOGGED_ORIGINS = 16
-"""Maximum number of distinct web origins for which a CORS refusal is logged. Each
-origin is logged once.
+"""The server logs one warning for each web origin that it refuses (CORS). It stops
+logging after this many different origins.
 """
 MAX_PROXIES = 16
 """Maximum number of X-Forwarded-For entries that are read."""
@@ -148,8 +148,10 @@ class Origins:
         return kind.strip().lower() in JSON_TYPES
 
     def is_trusted(self, request: web.BaseRequest) -> bool:
-        """Return whether the request comes from a client that is not a browser, from a
-        page that this node serves, or from an origin that the settings allow.
+        """Return whether the request's origin is trusted.
+
+        Three kinds of client are trusted: programs other than browsers, this node's own
+        web pages, and pages from the origins that the settings allow.
         """
         origin = request.headers.get("origin")
         if not origin:
@@ -234,8 +236,8 @@ READS = (
 SENDING = "eth_sendRawTransaction"
 FILTER_PREFIX = "eth_getFilter"
 """Name prefix of the methods that poll log filters. The public port does not offer
-them, because the number of filters is limited and anonymous clients could use them all
-up.
+these methods. A node keeps a limited number of filters, and anonymous clients could use
+them all up.
 """
 
 log = logging.getLogger(__name__)
@@ -263,8 +265,10 @@ def public_methods(methods: Iterable[str]) -> list[str]:
 
 
 def public_settings(rpc: RpcConfig, public: PublicConfig) -> RpcConfig:
-    """Return the server settings for the public port. They have the same size limits as
-    the operator's private port, but accept any origin and host name and need no token.
+    """Return the server settings for the public JSON-RPC port.
+
+    The size limits are copied from the operator's private port. The public port accepts
+    any origin and host name, and needs no token.
     """
     return replace(
         rpc,
@@ -395,7 +399,8 @@ _ORIGIN = re.compile(
 
 
 class Siblings:
-    """The other nodes that this node's web pages can use if this node fails.
+    """The fallback nodes for this node's web pages. A page switches to one of them if
+    this node fails.
 
     Their URLs are read from `shop.json` in the node's directory: {"address": ...,
     "block": ..., "nodes": [{"name": "node2", "url": "http://..."}]}. The pages'
@@ -429,8 +434,8 @@ class Siblings:
             self._near = frozenset(match[1] for match in near)
 
     def is_one(self, origin: str) -> bool:
-        """Return whether the origin belongs to a node that is listed in `shop.json` and
-        runs on this machine.
+        """Return whether the web origin belongs to another node on this machine. Only
+        the nodes listed in `shop.json` are considered.
         """
         self.refresh()
         return origin.lower() in self._near

@@ -34,8 +34,9 @@ CACHEABLE_METHODS: dict[str, int | None] = {
     "net_version": None,
     "web3_clientVersion": None,
 }
-"""The methods whose results change only with a new block. Each value is the index of
-the parameter that selects a block, or None if no parameter needs checking.
+"""The cacheable methods, whose results change only with a new block. Each value is the
+position of the method's block parameter. That parameter is checked because results for
+the "pending" block must not be cached. None means that no check is needed.
 """
 MAX_CACHE_BYTES = 8 << 20
 """Maximum total size of keys and results. Results that do not fit are not cached."""
@@ -54,9 +55,9 @@ class ResponseCache:
     def __init__(
         self, chain: Chain, call: Callable[[bytes], bytes | None] = lambda _: None
     ) -> None:
-        """`call` takes the encoded parameters of an eth_call. If that call is cheap
-        enough to run on the event loop, `call` runs it and returns the encoded result.
-        Otherwise it returns None.
+        """`call` is a fast path for eth_call that runs on the event loop. It takes the
+        encoded parameters and returns the encoded result. It returns None if the
+        request needs the regular handler.
         """
         self._chain = chain
         self._call = call
@@ -92,9 +93,10 @@ class ResponseCache:
         return block
 
     def store(self, key: CacheKey, result: bytes, block: Hash32) -> None:
-        """Cache a result, unless a newer block than `block` has arrived since the
-        result was computed. A null result is not cached, because the requested item may
-        appear at any moment.
+        """Cache a result. `block` is the hash of the block for which it was computed.
+
+        The result is not cached if a newer block has arrived. A null result is not
+        cached either, because the requested item may appear at any moment.
         """
         size = len(key[1]) + len(result)
         is_current = block == self.block()

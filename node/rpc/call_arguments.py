@@ -98,9 +98,10 @@ def refuse_if_seen(
     env: BlockEnv,
     overrides: Mapping[Address, AccountOverride],
 ) -> None:
-    """Trace the call, and raise RpcError if it executes the BLOBHASH opcode. A chain
-    without blobs can safely ignore a request's blob hashes as long as the call never
-    reads them.
+    """Trace the call, and raise RpcError if it executes the BLOBHASH opcode.
+
+    This check is for chains without blob support. Such a chain ignores the blob hashes
+    in a request, which is only safe if the call never reads them.
     """
     try:
         steps = view.trace_call(call, env, overrides, PLAIN_STEPS)["structLogs"]
@@ -270,10 +271,10 @@ async def prepare(
     block_id: BlockId | None,
     overrides: tuple[Mapping[str, Any], Mapping[str, Any]],
 ) -> PreparedCall:
-    """Parse a transaction object, and load the state on which it will run.
+    """Parse a transaction object, and load the state on which the call will run.
 
-    That is the state after block `block_id`. If `block_id` is None, it is the state
-    that the sender's next transaction would see. `overrides` is the pair (state
+    The call runs on the state after block `block_id`. If `block_id` is None, the call
+    runs as if it were the sender's next transaction. `overrides` is the pair (state
     overrides, block overrides). Raises RpcError.
     """
     check_chain(chain.chain_id, request)
@@ -324,8 +325,9 @@ def at_price(call: Call, request: Mapping[str, Any], env: BlockEnv) -> Call:
             f"maxPriorityFeePerGas: {tip}, maxFeePerGas: {call.gas_price}"
         )
     if call.gas_price < env.base_fee_per_gas:
-        # The price is below the base fee. The executor treats a price of zero as a free
-        # call, and rejects any other such price.
+        # The gas price is below the base fee, so leave the decision to the executor.
+        # The executor runs the call for free if the price is zero, and rejects the call
+        # otherwise.
         return call
     return replace(call, gas_price=min(call.gas_price, env.base_fee_per_gas + tip))
 

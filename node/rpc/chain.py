@@ -36,9 +36,9 @@ from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import Dropped, Entry
 
 MAX_RUN_FIRST = 50
-"""Pending transactions are executed before a gas estimate only if the pool holds at
-most this many. Otherwise, estimating gas for each of thousands of new transactions
-would take quadratic time.
+"""Before a gas estimate, the node may execute the pending transactions in its pool. It
+does so only if the pool holds at most this many. Without the limit, a burst of
+thousands of estimates would take quadratic time.
 """
 
 PRUNED_HISTORY = 4444
@@ -64,8 +64,8 @@ class Pending:
 
 @dataclass(frozen=True, slots=True)
 class PooledTransaction:
-    """A transaction in the pool. `executable` is False if an earlier nonce of the same
-    sender is still missing.
+    """A transaction in the pool. `executable` is False if there is a nonce gap: the
+    node has not received an earlier transaction from the same sender.
     """
 
     info: TxInfo
@@ -350,9 +350,11 @@ class Chain(ABC):
         return header, self.state_after(header)
 
     async def state_to_come(self, sender: Address) -> tuple[BlockEnv, StateView]:
-        """Return the block environment and the state in which the sender's next
-        transaction would run. If the sender has transactions in a small pool, the state
-        includes the effects of the pool's transactions.
+        """Return the block environment and the state for the sender's next transaction.
+
+        The state may include the effects of the pool's pending transactions. They are
+        included if the sender has a pending transaction and the pool holds at most
+        MAX_RUN_FIRST transactions.
         """
         if self.may_wait_for(sender):
             header, view = await self.state_at(PENDING)
@@ -380,9 +382,11 @@ class Chain(ABC):
         return _rows(content.pending, True) + _rows(content.queued, False)
 
     def may_wait_for(self, sender: Address) -> bool:
-        """Return whether a gas estimate for this sender should execute the pool's
-        transactions first. It should if the sender has a pending transaction and the
-        pool holds at most MAX_RUN_FIRST transactions.
+        """Return whether to execute the pool's transactions before estimating gas for
+        this sender.
+
+        The result is True if the sender has a pending transaction and the pool holds at
+        most MAX_RUN_FIRST transactions.
         """
         is_waiting = self.pool.next_nonce(sender) is not None
         return is_waiting and len(self.pool) <= MAX_RUN_FIRST

@@ -27,8 +27,9 @@ MAX_TOPICS = 4
 NO_LOGS = bytes(BLOOM_BYTES)
 CACHED_CRITERIA = 64
 MAX_SEARCHED = 8
-"""If a log filter lists at most this many addresses (or topics for one position), the
-raw receipt bytes are searched for them, to skip receipts without decoding them.
+"""Before receipts are decoded, their raw bytes are searched for a log filter's
+addresses and topics. This shortcut is used only for a list of at most this many
+addresses or topics.
 """
 REVERSED_RANGE = "invalid block range params"
 
@@ -85,8 +86,10 @@ class Watched:
         return len(self.criteria)
 
     def within(self, head: int) -> tuple[int, int]:
-        """Return the filter's first and last block number. An unspecified end defaults
-        to `head`, the latest block number. The last block is at most `head`.
+        """Return the first and last block number of the filter's range.
+
+        `head` is the latest block number. It is the default for both numbers, and the
+        upper limit for the last one.
         """
         first = head if self.first is None else self.first
         return first, head if self.last is None else min(self.last, head)

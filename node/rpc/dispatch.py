@@ -70,18 +70,20 @@ MAX_VALUES = 100_000
 value that takes two bytes as text can take seventy bytes once it is parsed.
 """
 MAX_REFUSED_IDS = 10_000
-"""When a batch is refused for having too many requests, at most this many of its
-requests get their own error response.
+"""Maximum number of error responses to an oversized batch. Each request in the batch
+gets its own error, up to this number.
 """
 STARTED_TOGETHER = 32
 """Maximum number of a batch's calls that start in one iteration of the event loop."""
 SLOW_BULK_CALLS = 32
-"""Maximum number of requests for a slow method, such as eth_call, that are passed to
-its handler together. The handler parses them on the event loop, which must not be
-blocked for long.
+"""Maximum number of slow requests, such as eth_call, that are passed to a handler in
+one group. The group must be small, because the handler blocks the event loop while it
+parses the requests.
 """
 MAX_NESTING = 100
-"""Maximum nesting depth encoded in one orjson call. orjson's own limit is 254."""
+"""Deeply nested JSON is encoded in pieces of at most this many levels, because the
+orjson library cannot encode more than 254 levels.
+"""
 
 
 class Summary(NamedTuple):
@@ -105,9 +107,7 @@ class Summary(NamedTuple):
 
 
 async def _never_wait() -> None:
-    """Do nothing. This is the default for the `proceed` callback of
-    `Dispatcher.answer`, for callers that do not need to yield to other clients.
-    """
+    """Do nothing. This is the default `proceed` callback of `Dispatcher.answer`."""
 
 
 class Dispatcher:
@@ -211,11 +211,12 @@ class Dispatcher:
         return batch.encoded()
 
     def _group_of(self, request: Any) -> str:
-        """Return the key by which a request is grouped with others in its batch.
+        """Return a key that says how to run a request within its batch.
 
-        The key is the method name if the method's handler takes many requests together.
-        It is ONE_BY_ONE for other slow methods, which run sequentially. It is "" for a
-        request that runs independently.
+        - The method name: all requests for this method go to its handler together.
+        - ONE_BY_ONE: the request is slow, and runs in sequence with other slow
+          requests.
+        - "": the request runs independently.
         """
         name = _method_of(request)
         if name in self._bulk:

@@ -165,8 +165,10 @@ def waiting_json(entry: PooledTransaction) -> dict[str, Any]:
 
 
 def admitted_json(chain: Chain, transaction: Hash32) -> dict[str, Any] | None:
-    """Format a transaction that recently entered the pool as a pending transaction,
-    even if a block has included it since. Return None if the pool has dropped it.
+    """Format a transaction for a "new pending transaction" notification.
+
+    The transaction is shown as pending even if a block has already included it. Return
+    None if the pool has dropped the transaction.
     """
     entry = chain.pooled(transaction)
     if entry is not None:

@@ -47,8 +47,9 @@ of the metric `chandlery_rpc_refusals_total`.
 
 
 class PendingRequests:
-    """Limits the total memory of the request bodies in progress. A request of any size
-    is allowed if no other large request is in progress.
+    """Limits the total memory that the bodies of unanswered requests use.
+
+    A single large request may exceed the limit if it is the only large request.
     """
 
     def __init__(self) -> None:
@@ -77,8 +78,10 @@ class UnreadResponses:
         self.held_bytes = 0
 
     def fits(self, answer: bytes) -> bool:
-        """Return whether a response can be buffered within the memory limit. A small
-        response is always allowed. So is a large one if no other response is buffered.
+        """Return whether a response may be buffered for sending.
+
+        A response may be buffered if it is small, if it fits within the memory limit,
+        or if no other response is buffered.
         """
         is_small = len(answer) <= SMALL_RESPONSE_BYTES
         all_bytes = self.held_bytes + len(answer)
@@ -122,8 +125,9 @@ class RequestGate:
         """
         summary = await self._summarize(body)
         if wait_s := self._charge(client, len(summary.methods)):
-            # Make the rate-limited client wait in the queue for its refusal. Otherwise
-            # its rapid retries could saturate the event loop.
+            # The client has exceeded its rate limit. Delay the error response by
+            # passing it through the request queue. An immediate error would let the
+            # client retry fast enough to saturate the event loop.
             await self.scheduler.admit(Ticket(Priority.READ))
             return self._refusal(summary, "rate", math.ceil(wait_s))
         ticket = Ticket(priority_of(summary.methods))
@@ -136,16 +140,17 @@ class RequestGate:
         return Reply(answer)
 
     async def refuse_for_memory(self, body: bytes) -> Reply:
-        """Return the error response for a message that would exceed the memory limit
-        for requests in progress.
+        """Return the error response for a message that is refused because unanswered
+        requests already use too much memory.
         """
         return self._refusal(await self._summarize(body), "request_memory")
 
     async def _summarize(self, body: bytes) -> Summary:
-        """Return a message's method names and request ids. The parsed JSON is
-        discarded, because it can take forty times the memory of the text while the
-        message is queued. Parsing a typical message a second time takes only
-        microseconds.
+        """Parse a message, and return only its method names and request ids.
+
+        The parsed JSON can take forty times the memory of the text, so it is not kept
+        while the message waits in the queue. The message is parsed again later, which
+        typically takes only microseconds.
         """
         if len(body) > SMALL_REQUEST_BYTES:
             await self.scheduler.proceed(Ticket(Priority.POLL))

@@ -46,12 +46,12 @@ MAX_PIPELINED_BYTES = 2_000_000
 PIECE_BYTES = 262_144
 """Chunk size for decompressing and writing bodies. Other work runs between chunks."""
 PIECE_TIME_S = 30.0
-"""A client is disconnected if it reads less than PIECE_BYTES of a waiting response in
-this many seconds.
+"""While a response is being sent, the client must read at least PIECE_BYTES in this
+many seconds. A slower client is disconnected.
 """
 HALF_CLOSED_POLL_S = 0.05
-"""After a client has shut down its sending side, the server checks at this interval
-whether all responses are sent and the connection can be closed.
+"""Seconds between checks of a half-closed connection, on which the client has stopped
+sending. The server closes the connection once all responses are sent.
 """
 MIN_COMPRESSED_BYTES = 16_384
 GZIP_OR_ZLIB, RAW_DEFLATE = 47, -15
@@ -180,12 +180,12 @@ class Connection(web.RequestHandler):
         self._release()
 
     def _release(self) -> None:
-        """Clear aiohttp's internal state once the socket is closed and the handler task
+        """Free aiohttp's internal state, once the socket is closed and the handler task
         has ended.
 
-        That state forms reference cycles with this object, through queued parse errors
-        and the WebSocket heartbeat. The cycles would keep megabytes alive until the
-        next garbage collection, which runs rarely.
+        aiohttp's queued parse errors and its WebSocket heartbeat refer back to this
+        object. These reference cycles would keep megabytes in memory until the next
+        garbage collection, which runs rarely.
         """
         if self._socket is None and not self._is_serving:
             super().__init__(self._server, loop=self._server.loop, access_log=NO_LOG)
@@ -203,9 +203,10 @@ class Connection(web.RequestHandler):
             self._end(400, f"the request's target is not a URL: {shown(str(error))}")
         self._allowed_bytes -= len(data)
         if self._allowed_bytes < 0:
-            # The client has exceeded its byte allowance, but the data may include the
-            # start of a valid request body. Check again after aiohttp has started that
-            # request, which raises the allowance.
+            # The client has sent more bytes than it is currently allowed to. The extra
+            # bytes may be the body of a valid request, and aiohttp has yet to start
+            # that request. Starting a request raises the byte limit, so check the limit
+            # in the next event loop iteration.
             asyncio.get_running_loop().call_soon(self._check_allowance)
 
     def _check_allowance(self) -> None:
@@ -233,8 +234,8 @@ class Connection(web.RequestHandler):
         return True
 
     def _close_if_done(self) -> None:
-        # The client has stopped sending, so close the connection if it is idle or is
-        # waiting for more of a request.
+        # The client will send nothing more. Close the connection if no request is in
+        # progress, or if the current request is incomplete.
         if self._is_idle or self._allowed_bytes == math.inf:
             self.force_close()
         elif self.transport is not None:
@@ -275,8 +276,9 @@ class Connection(web.RequestHandler):
     ) -> tuple[web.StreamResponse, bool]:
         has_ended = request.content.is_eof()
         if not has_ended:
-            # The request body was not read completely. Close the connection after the
-            # response, once the rest has been discarded for up to LINGER_S seconds.
+            # The request body was not read completely, so the connection must close
+            # after the response. Before closing, the server discards the rest of the
+            # body for up to LINGER_S seconds.
             resp.force_close()
         self.expect(MAX_PIPELINED_BYTES if has_ended else math.inf)
         finished = await super().finish_response(request, resp, start_time)

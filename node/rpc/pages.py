@@ -39,8 +39,8 @@ from chandlery.node.rpc.http import JSON
 INTERFACES = "chandlery.interfaces"
 MAX_NOTE_BYTES = 64 * 1024
 MAX_PUBLISHED = 16
-"""Maximum number of other nodes' public URLs that a page's Content-Security-Policy
-lists. The shop page queries at most this many nodes.
+"""Maximum number of other nodes' public URLs in a web page's Content-Security-Policy.
+The shop's web page queries no more nodes than this.
 """
 GENESIS = "genesis.json"
 QUERY_SAFE = "%&=+/:@,;"
@@ -150,8 +150,8 @@ class _Page:
             return web.Response(status=308, headers={"Location": location})
         if path == "static/config.json":
             answer = _json({**self._facts, **self._page_settings()})
-            # The page's script reads the Content-Security-Policy from this response to
-            # learn which URLs it may connect to.
+            # Send the Content-Security-Policy with config.json. The page's JavaScript
+            # reads this header to find out which URLs the browser allows.
             answer.headers[POLICY] = self._policy()
             return answer
         if path == "static/interfaces.json":

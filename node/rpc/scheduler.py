@@ -26,23 +26,26 @@ SLICE_S = 0.001
 consensus vote takes about the same time.
 """
 MIN_SHARE = 1 / 3
-"""When event loop iterations are long, the time budget for JSON-RPC requests grows to
-this fraction of the previous iteration's duration, so that requests are not starved.
-Durations above INTERVAL_S count as INTERVAL_S.
+"""The minimum share of the event loop's time that JSON-RPC requests get, so that other
+work cannot starve them.
+
+The share is applied to the duration of the previous event loop iteration, capped at
+INTERVAL_S seconds.
 """
 REQUESTS_PER_SLICE = 16
 """Maximum number of requests that are started in one time slice of SLICE_S seconds.
 About this many cached reads can be served in that time.
 """
 LONG_QUEUE = 256
-"""A request queue with more entries than this is served more slowly while the event
-loop lags. The value equals the number of requests that one WebSocket client may have in
+"""A request queue counts as long above this many entries. While the event loop lags,
+long queues are served more slowly. One WebSocket client may have this many requests in
 flight.
 """
 TARGET_LAG_S = 0.005
 INTERVAL_S = 0.1
-"""The node counts as overloaded when event loop iterations keep taking longer than
-TARGET_LAG_S for INTERVAL_S seconds. The values are CoDel's defaults (RFC 8289).
+"""The node counts as overloaded if every event loop iteration in the last INTERVAL_S
+seconds took longer than TARGET_LAG_S. Both values are the defaults of the CoDel queue
+management algorithm (RFC 8289).
 """
 MAX_QUEUE_DELAY_S = 1.0
 """A request is refused if it has been queued for longer than this many seconds. Clients
@@ -64,9 +67,9 @@ PRIORITIES = {
     "eth_getTransactionReceipt": Priority.POLL,
     "eth_getBlockReceipts": Priority.POLL,
     "qbft_getReceiptProof": Priority.POLL,
-    # The next two methods get a raised priority because the ethers library sends them
-    # in one batch with a transaction. It also polls eth_blockNumber while it waits for
-    # the receipt.
+    # The next two methods get the same priority as receipt polls. The ethers library
+    # batches both methods with each transaction that it sends. It also polls
+    # eth_blockNumber while it waits for a receipt.
     "eth_blockNumber": Priority.POLL,
     "eth_chainId": Priority.POLL,
     # Prioritise the status method, which operators need most during an overload.
@@ -97,8 +100,12 @@ class Ticket:
 
 
 _Entry = tuple[int, int, Ticket, "asyncio.Future[None]"]
-"""An entry of a request queue: the request's arrival number, a tie-breaker between the
-calls of one batch, the request's `Ticket`, and the future that wakes the request.
+"""An entry of a request queue, with four fields:
+
+- The request's arrival number.
+- A counter that orders the calls within one batch.
+- The request's `Ticket`.
+- The future that wakes the request.
 """
 
 
@@ -126,9 +133,9 @@ class RequestScheduler:
         """
         self._entries = count()
         self._window = REQUESTS_PER_SLICE
-        """Number of requests to wake per event loop iteration from a queue that is
-        longer than LONG_QUEUE. It drops to one after a slow iteration, and grows by one
-        after each fast iteration.
+        """Number of requests that a long queue may start per event loop iteration. A
+        queue is long above LONG_QUEUE entries. The number drops to one after a slow
+        iteration, and grows by one after each fast iteration.
         """
         self._slice_s = SLICE_S
         self._slice_end_s: float | None = None
@@ -178,8 +185,9 @@ class RequestScheduler:
         return self._sheds_load and time.monotonic() - ticket.arrived_s > limit_s
 
     def _has_time(self) -> bool:
-        """Return whether this event loop iteration's time budget for requests is not
-        used up yet. The first call in an iteration starts the clock.
+        """Return whether JSON-RPC requests have time left in the current event loop
+        iteration. The time is measured from the first call of this method in the
+        iteration.
         """
         now_s = time.monotonic()
         if self._slice_end_s is None:
@@ -215,15 +223,16 @@ class RequestScheduler:
             self._watch_iteration()
 
     def _wake(self) -> None:
-        """Wake the queued requests that may run in the next iteration, by priority.
+        """Wake the queued requests that may run in the next event loop iteration, in
+        order of priority.
 
-        When the time budget grows, more transactions are woken, but not more reads.
-        Each response to a read prompts the client's next request, so serving more reads
-        would only make the next iteration longer.
+        The number of transactions woken grows with the time budget. The number of reads
+        does not. A client sends its next read as soon as it gets a response, so serving
+        more reads would only make the next iteration longer.
 
-        Requests that have waited too long are woken from every queue, so that they can
-        be refused. Otherwise a steady stream of receipt polls would leave reads waiting
-        indefinitely.
+        Requests that have waited too long are woken regardless of priority, so that
+        they can be refused. Otherwise a steady stream of receipt polls would leave
+        reads waiting indefinitely.
         """
         sending, *others = self._queues
         most = round(REQUESTS_PER_SLICE * self._slice_s / SLICE_S)

@@ -55,9 +55,9 @@ SHARE_OF_DESCRIPTORS = 3
 private and the public port open, one third remains for peer connections and files.
 """
 LEAST_HANDSHAKES = 16
-"""Number of concurrent TLS handshakes that are allowed even at the connection limit. A
-client must complete the handshake before it can be sent the "too many connections"
-error.
+"""Number of concurrent TLS handshakes that the server allows even when it is at its
+connection limit. The server can send its "too many connections" error only after a
+completed handshake.
 """
 BACKLOG = 1_024
 """The listen backlog: the maximum number of connections waiting to be accepted."""
@@ -118,8 +118,8 @@ class _Handshakes(asyncio.Protocol):
         self._context = context
         self._room = room
         self._unserved: dict[asyncio.Transport, None] = {}
-        """The connections that are still in the TLS handshake or were refused, oldest
-        first.
+        """The connections that are not being served, oldest first. Each one is either
+        still in its TLS handshake or was refused at the connection limit.
         """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -133,8 +133,9 @@ class _Handshakes(asyncio.Protocol):
         application = self._protocol()
 
         def on_end(done: "asyncio.Future[None]") -> None:
-            # Keep tracking a connection that was refused for exceeding the limit. Its
-            # client may never close it, so it may have to be aborted later.
+            # Stop tracking the connection, unless it was refused at the connection
+            # limit. A refused client may never disconnect, so the server may have to
+            # abort its connection later.
             if done.exception() or not isinstance(application, _Refusing):
                 self._unserved.pop(new, None)
 
@@ -163,8 +164,8 @@ class _Refusing(asyncio.Protocol):
 
 SHUTDOWN_TIMEOUT_S = 3.0
 FRONT_PAGES = ("explorer", "shop")
-"""A browser that opens the path / is redirected to the first of these web pages that
-the port serves.
+"""The web pages to which the path / redirects, in order of preference. The first
+available page is used.
 """
 IF_TAKEN = "end what uses the port, or choose another; port 0 takes a free one"
 HOW_TO_ASK = "use POST for JSON-RPC, or GET to open a WebSocket"
@@ -248,8 +249,9 @@ class RpcServer:
                 cast("Connection", request.protocol).expect(MAX_PIPELINED_BYTES)
             is_probe = _is_health_check(request)
             priority = Priority.POLL if is_probe else Priority.READ
-            # Wait in the request queue, but ignore its verdict: page loads, health
-            # checks and WebSocket upgrades are never refused for overload.
+            # Wait for a turn in the request queue, and ignore the result of `admit`.
+            # Page loads, health checks and WebSocket upgrades are served even under
+            # overload.
             await self.gate.scheduler.admit(Ticket(priority))
             if is_probe:
                 response = _healthy(request)

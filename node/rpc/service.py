@@ -40,11 +40,12 @@ class RpcService:
         new_scheduler: Callable[[], RequestScheduler] = RequestScheduler,
         more_methods: Methods | None = None,
     ) -> None:
-        """`directory` is the node's directory, which holds the settings of its web
-        pages.
+        """`directory` is the node's directory, which holds the settings of the node's
+        web pages.
 
-        `new_scheduler` is called once per port. With separate request queues, a burst
-        on the public port cannot cause the operator's requests to be refused.
+        `new_scheduler` creates a request queue, and is called once per port. A burst on
+        the public port therefore cannot crowd out the operator's requests on the
+        private port.
         """
         self._new_scheduler = new_scheduler
         self.refusals: Counter[str] = Counter()

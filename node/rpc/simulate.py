@@ -294,9 +294,10 @@ def _sender_problem(
 def _fee_problem(
     state: Scratch, env: BlockEnv, call: Call, tx: Transaction, validation: bool
 ) -> tuple[int, str] | None:
-    """Return an error code and message if the transaction's maximum fee or the sender's
-    balance is too low, else None. The fee is compared with the base fee only if it is
-    not zero or if the request sets `validation`.
+    """Check the transaction's maximum fee and the sender's balance. Return (error code,
+    message) if either is too low, and None otherwise.
+
+    A maximum fee of zero is accepted unless the request sets `validation`.
     """
     named = to_checksum_address(call.sender)
     base_fee = env.base_fee_per_gas

@@ -63,8 +63,8 @@ def new_socket(request: web.BaseRequest, max_bytes: int) -> "Socket | None":
 MAX_WAITING_MESSAGES = 20_000
 MAX_WAITING_BYTES = 16_000_000
 ROOM_BYTES = 4_000_000
-"""When this many bytes are queued for a client, its further requests are not processed
-until it has read some of them.
+"""The server pauses a client's requests when this many bytes are waiting to be sent to
+that client. It resumes once the backlog is below this size.
 """
 
 
@@ -143,8 +143,9 @@ Send = Callable[[bytes], None]
 MAX_CRITERIA = 10_000
 """Maximum total number of addresses and topics in a connection's subscriptions."""
 MAX_HELD_BYTES = 4_000_000
-"""Maximum total size of the notifications that are held back for new subscriptions
-whose ids have not been sent to the client yet.
+"""Maximum total size of the buffered notifications for new subscriptions. A
+subscription's notifications are buffered until the client has been sent the
+subscription id.
 """
 
 
@@ -355,9 +356,9 @@ yielding to other tasks.
 class SocketClient:
     """Serves the requests of one WebSocket client concurrently, with bounded memory.
 
-    While the client's send queue is full, its requests are processed one at a time, as
-    fast as it reads the responses. If its subscription notifications overflow the
-    queue, the client is disconnected.
+    While the send queue is full, requests are processed one at a time, and only as fast
+    as the client reads the responses. The client is disconnected if subscription
+    notifications overflow the send queue.
     """
 
     def __init__(
@@ -454,8 +455,8 @@ class SocketClient:
     async def _write(self) -> None:
         for number in count(1):
             message = await self._outbox.oldest()
-            # Keep emptying the send queue after the client has disconnected. `_read`
-            # may be waiting for space in it and would otherwise never return.
+            # Ignore a disconnect, and keep emptying the send queue. The `_read` method
+            # may be waiting for space in the queue, and would otherwise never return.
             with contextlib.suppress(ConnectionError):
                 await self._socket.send_frame(message, WSMsgType.TEXT)
             self._outbox.sent()

@@ -38,14 +38,15 @@ from chandlery.node.rpc.params import BlockId, Params
 
 MAX_FEE_HISTORY_BLOCKS = 1_024
 SHORT_FEE_HISTORY = 20
-"""An eth_feeHistory request for at most this many of the newest blocks is served
-without a worker thread, because those blocks are cached. Wallets send such requests.
+"""An eth_feeHistory request counts as short if it covers at most this many of the
+newest blocks. Wallets send such requests. The newest blocks are cached, so a short
+request needs no worker thread.
 """
 MAX_PERCENTILES = 100
 Receipts: TypeAlias = list[dict[str, Any]] | orjson.Fragment | None
 FEW_SIGNATURES = 2
-"""Up to this many transaction senders are recovered directly on the event loop, which
-is faster than handing the work to a thread.
+"""Maximum number of transaction signatures to recover directly on the event loop. For
+so few signatures, that is faster than using a worker thread.
 """
 MAX_REMEMBERED = 64
 
@@ -358,8 +359,9 @@ class BlockMethods:
         """Return (tip, gas used) for each transaction, sorted by tip."""
         pairs = self._paid.get(block.digest)
         if pairs is None:
-            # Use the receipts that came with `newest` for that block. It may be the
-            # pending block, which cannot be looked up by number.
+            # `newest` is the last block of the requested range, with its receipts. Use
+            # those receipts directly, because `newest` may be the pending block, which
+            # cannot be looked up by number.
             raws: Sequence[bytes] = newest.receipts
             if block is not newest.block:
                 made = self._chain.made(block.header.number)

@@ -548,11 +548,11 @@ class ProofMethods:
         return {**self._certified(number), "changes": changes}
 
     def _digest_after(self, number: int) -> bytes:
-        """Return the hash of the validator set that signs the block after block
-        `number`.
+        """Return the hash of the validator set that signs block `number + 1`.
 
-        The header of block `number` normally holds the same hash. It does not if the
-        operators replaced the validators at that block because their keys were lost.
+        This hash normally equals the `extra_data` in the header of block `number`. The
+        two differ if the chain was restarted at that block after a loss of validator
+        keys.
         """
         members = self._chain.validators(number)
         return digest_of(members) if members else self._header(number).extra_data

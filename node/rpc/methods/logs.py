@@ -44,9 +44,10 @@ polled filters are removed.
 """
 FILTER_LIFETIME_BLOCKS = 3_000
 FILTER_LIFETIME_S = 300.0
-"""A filter expires once it has not been polled for this many seconds (geth's timeout)
-and also for FILTER_LIFETIME_BLOCKS blocks. A block count alone is not enough, because a
-development chain can mine thousands of blocks per second.
+"""A filter expires when its client stops polling it. Both this many seconds (geth's
+timeout) and FILTER_LIFETIME_BLOCKS blocks must have passed since the last poll.
+Counting only blocks would not work, because a development chain can mine thousands of
+blocks per second.
 """
 MAX_ANSWER_BYTES = 100_000_000
 """Approximate memory limit for the logs of one response."""
@@ -144,9 +145,9 @@ class LogMethods:
     def _heights(self, criteria: Criteria, first: int, last: int) -> Iterable[int]:
         """Return the numbers of the blocks that may contain matching logs.
 
-        Raise RpcError if the range is too wide. The width is not limited if the chain
-        has a log index and the query names an address or topic. In that case the caller
-        limits the number of blocks that it actually reads.
+        Raise RpcError if the block range is too wide. Any width is allowed if the chain
+        has a log index and the query names an address or topic. The caller must then
+        limit the number of blocks that it reads.
         """
         chain = self._chain
         if isinstance(chain, IndexesLogs) and len(criteria):

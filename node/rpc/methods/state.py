@@ -43,17 +43,18 @@ T = TypeVar("T")
 RECENT_BLOCKS = 128
 MAX_PROOF_SLOTS = 1_024
 TURN_S = 0.005
-"""Seconds for which the eth_call requests of one batch may occupy a worker thread
-before other work gets a turn.
+"""The eth_call requests of a batch run on a worker thread in time slices of this many
+seconds. Other work can use the thread between slices.
 """
 BRIEF_GAS = 300_000
-"""Gas limit for an eth_call that runs directly on the event loop. A typical call within
-this limit takes less time than handing it to a thread. The slowest takes as long as
-executing a small block.
+"""Gas limit for an eth_call that runs directly on the event loop.
+
+A typical call within this limit is faster than a hand-off to a worker thread. In the
+worst case, the call takes as long as executing a small block.
 """
 PLAIN = frozenset({"from", "to", "data", "input"})
-"""An eth_call may run directly on the event loop only if its transaction object has no
-fields but these. Web pages read contracts with such calls.
+"""The fields that the transaction object of a simple eth_call may have. Only simple
+calls may run directly on the event loop. Web pages read contracts with such calls.
 """
 KNOWN_CALLS = 128
 
@@ -127,8 +128,9 @@ class StateMethods:
         header, view = await self._chain.state_at(params.block(1))
 
         def read() -> dict[str, str]:
-            # Report a zero storage root if there is no proof. A chain that was forked
-            # from a remote one holds only part of an account's storage.
+            # The storage root is taken from the account's Merkle proof, and stays zero
+            # if no proof is available. Proofs can be unavailable on a chain that was
+            # forked from a remote chain, because only part of the storage is local.
             root = ZERO_HASH
             with suppress(RemoteFailed):
                 root = view.proof(account, []).storage_root
@@ -142,9 +144,11 @@ class StateMethods:
         return await self._with_trie(header.number, read)
 
     def _with_trie(self, number: int, work: Callable[[], T]) -> Awaitable[T]:
-        """Run `work`, which needs the state trie of block `number`, off the event loop.
-        For an old block it is scheduled as an expensive query, because the trie is slow
-        to rebuild.
+        """Run the function `work` off the event loop. `work` reads the state trie of
+        block `number`.
+
+        The trie of an old block is slow to rebuild. For an old block, `work` is
+        therefore queued with the expensive queries, such as log scans.
         """
         is_recent = self._chain.head.number - number < RECENT_BLOCKS
         return self._chain.blocking(work) if is_recent else self._chain.scan(work)
@@ -255,8 +259,8 @@ class StateMethods:
         """
         try:
             return await self._chain.blocking(partial(_outputs_of, calls))
-        # The whole group of calls failed, for example because the remote node behind a
-        # forked chain did not respond. Retry with the first call alone.
+        # One error has failed the whole group of calls. For example, a forked chain
+        # could not reach its remote node. Retry with only the first call.
         except RpcError as error:
             return [error] if len(calls) == 1 else await self._some_outputs(calls[:1])
 

@@ -56,16 +56,16 @@ from chandlery.node.rpc.params import (
 )
 
 Touched = Mapping[str, Any]
-"""The accounts that a transaction accessed, with their state before and after it, as
-`TouchTracer` reports them: {"accounts": {address: {"before", "after", "slots"}}}.
+"""The output of `TouchTracer`, in the form {"accounts": {address: {"before", "after",
+"slots"}}}. It holds the old and new state of each account that a transaction accessed.
 """
 
 PRESTATE_OPTIONS = ("diffMode", "disableCode", "disableStorage", "includeEmpty")
 
 
 def prestate_of(touched: Touched, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert the record of the accounts that a transaction accessed into the output of
-    geth's prestateTracer.
+    """Return the output of geth's prestateTracer. `touched` holds the old and new state
+    of each account that the transaction accessed.
     """
     accounts = {at: touched["accounts"][at] for at in sorted(touched["accounts"])}
     if options.get("diffMode"):
@@ -314,8 +314,8 @@ NOT_OPTIONS = (
     "blockOverrides",
     "txIndex",
 )
-"""The keys of geth's trace configuration that are not passed as options to the default
-opcode-level tracer (geth's "struct logger").
+"""The general keys of geth's trace configuration. All other keys are passed as options
+to the default tracer, which logs each opcode.
 """
 MAX_FILTERED_BLOCKS = 10_000
 MAX_FILTERED_ROWS = 50_000
@@ -432,8 +432,8 @@ class TracingMethods:
                 break
             if time.monotonic() > until:
                 raise _too_much(f"more than {FILTER_TIME_S:g} s")
-            # Yield to other tasks explicitly, because reading an empty block never
-            # yields.
+            # Let other tasks run. Reading an empty block does not suspend this task, so
+            # a long run of empty blocks would block the event loop.
             await asyncio.sleep(0)
             found += filter(is_wanted, await self.rows_of_block([hex(height)]))
             if len(found) > MAX_FILTERED_ROWS:
@@ -481,9 +481,11 @@ class TracingMethods:
     async def _parity_rows(
         self, block: Block, only: int | None = None
     ) -> list[tuple[list[dict[str, Any]], Mapping[str, Any]]]:
-        """For each transaction, return its trace in Parity's format and the accounts
-        that it accessed. The gas of the top-level call excludes the transaction's
-        intrinsic gas, whereas geth's tracer includes it.
+        """Return a pair for each transaction: its trace in Parity's format, and the
+        accounts that it accessed.
+
+        Unlike in geth's format, the gas of the top-level call excludes the
+        transaction's intrinsic gas.
         """
         trees = await self._trace(block, CALL_TREE, only)
         traces: list[Any] = await self._converted(PARITY, trees, block.header.number)
@@ -606,7 +608,8 @@ def _row_filter(request: Mapping[str, Any]) -> Callable[[Mapping[str, Any]], boo
     By default a trace must match either list. In "intersection" mode it must match
     both. An empty list is ignored. Raises RpcError.
     """
-    mode = request.get("mode") or "union"  # The default is the same as in anvil.
+    # anvil, Foundry's development node, has the same default.
+    mode = request.get("mode") or "union"
     if mode not in ("union", "intersection"):
         raise invalid_params('invalid mode: expected "union" or "intersection"')
     lists = [_addresses(request, name) for name in ("fromAddress", "toAddress")]
@@ -634,9 +637,11 @@ def _too_much(what: str) -> RpcError:
 
 
 def asked_of_executor(tracer: TracerConfig) -> TracerConfig:
-    """Return the tracer that the executor must run for the tracer that a client
-    requested. flatCallTracer and prestateTracer are computed from the output of other
-    tracers.
+    """Return the tracer that the executor must run to serve a client's request for
+    `tracer`.
+
+    The executor does not implement flatCallTracer or prestateTracer. Their results are
+    computed from the output of other tracers.
     """
     if tracer.name == FLAT_TRACER:
         return CALL_TREE
