@@ -50,11 +50,11 @@ class BaseView:
         return self._edited(env, overrides).run(call)
 
     def output_at_once(self, call: Call, block: Header) -> bytes | None:
-        """Run a call that has a low gas limit, as a fast path for eth_call.
+        """Try to run a call quickly with a low gas limit, as a fast path for eth_call.
 
-        Return the output only if a higher gas limit could not have changed it. Return
-        None if the call fails, or if this executor cannot determine the output within a
-        millisecond or two.
+        Return the call's output. Return None if the call fails, or if a higher gas
+        limit might change the output. Also return None if this executor would need more
+        than a millisecond or two.
         """
         return None
 

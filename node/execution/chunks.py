@@ -27,12 +27,13 @@ hashed address followed by a hashed storage slot.
 CHUNK_LEAVES = 20_000
 """Number of accounts and slots per chunk, which makes a chunk about a megabyte."""
 CODE_BYTES_PER_LEAF = 64
-"""When a chunk is filled, this many bytes of contract code count as much as one account
-or storage slot.
+"""The size of a state chunk is measured in accounts and storage slots. This many bytes
+of contract code count as one account or slot.
 """
 ANCESTORS = 257
-"""Number of block hashes that an imported state needs: that of its own block and those
-of the 256 preceding blocks, which the BLOCKHASH opcode can read.
+"""Number of block hashes that must be imported with a state snapshot. They are the
+hashes of the snapshot's block and of the 256 blocks before it. The BLOCKHASH opcode
+needs them.
 """
 EXISTS = b"\x01"
 
@@ -55,8 +56,10 @@ class Chunk(NamedTuple):
 
 
 class AccountRecord(NamedTuple):
-    """An exported account. `slots` holds the (hashed slot, value) pairs of the part of
-    its storage that is in the same chunk.
+    """An account in one chunk of an exported state.
+
+    `slots` holds (hashed slot, value) pairs. A large account's storage is split across
+    several chunks, so `slots` may be only part of it.
     """
 
     key: bytes
@@ -87,10 +90,11 @@ class Importer(Protocol):
         ...
 
     def finish(self, header: Header, digests: Sequence[Hash32]) -> Hash32:
-        """Save the imported state as the state after the block with this header. Return
-        the computed state root, which the caller must compare with the header's.
+        """Complete the import, and return the computed state root.
 
-        `digests` are the hashes of the block and its ancestors, newest first.
+        `header` is the block that the imported state belongs to. The caller must
+        compare the returned root with `header.state_root`. `digests` are the hashes of
+        that block and its ancestors, newest first.
         """
         ...
 

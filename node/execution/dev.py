@@ -47,8 +47,8 @@ class RemoteAccount(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Missing:
-    """The accounts, storage slots and block hashes that an execution needed but that
-    are not yet fetched from the remote chain. It is falsy when empty.
+    """The accounts, storage slots and block hashes that must still be fetched from the
+    remote chain. An instance is falsy if nothing is missing.
     """
 
     accounts: tuple[Address, ...] = ()
@@ -84,9 +84,10 @@ class DevExecutor(Executor, Protocol):
 
     @property
     def held(self) -> tuple[int, ...]:
-        """Counts of the objects that the executor keeps in memory for its state
-        history. The first count is the number of state versions. A rollback frees these
-        objects.
+        """Counts of the executor's in-memory objects that a rollback can free.
+
+        The first count is the number of stored state versions. The other counts depend
+        on the executor.
         """
         ...
 
@@ -129,9 +130,12 @@ class DevExecutor(Executor, Protocol):
 class ForkedExecutor(DevExecutor, Protocol):
     """An executor for a development chain that was forked from a remote chain.
 
-    A result is valid only if the execution lacked no remote value, and `learn` added no
-    value while it ran. Most of the state is not stored locally. Headers therefore have
-    a zero state root, and the results of `proof` cannot be verified.
+    Remote state is fetched on demand. `missing` lists the values to fetch, and `learn`
+    adds them. An execution's result is invalid if a remote value was missing, or if
+    `learn` added values during the execution.
+
+    Most of the state is not stored locally. Headers therefore have a zero state root,
+    and the results of `proof` cannot be verified.
     """
 
     @property
@@ -140,8 +144,9 @@ class ForkedExecutor(DevExecutor, Protocol):
         ...
 
     def missing(self) -> Missing:
-        """Return the remote accounts, slots and block hashes that executions have
-        needed, but not had, since the last call to `learn`.
+        """Return the accounts, slots and block hashes that must be fetched from the
+        remote chain. Executions record these cache misses, and `learn` clears the
+        record.
         """
         ...
 

@@ -184,12 +184,12 @@ class BuiltBlock:
     block: bytes
     executed: Executed
     included: tuple[int, ...]
-    """The transactions that the block includes, as indices into the list that was
-    passed to `build`.
+    """The included transactions. Each is given as an index into the list of candidate
+    transactions that `Executor.build` received.
     """
     refused: tuple[tuple[int, TxError], ...]
-    """The rejected transactions, each as its index in the list that was passed to
-    `build` and the reason.
+    """An (index, error) pair for each rejected transaction. The index refers to the
+    list of candidate transactions that `Executor.build` received.
     """
 
 
@@ -214,8 +214,10 @@ class UnknownState(KeyError):
 
 
 class StateTooDistant(UnknownState):
-    """Rebuilding the state trie of an old block would take too long. On an archive
-    node, this affects only proofs and state roots, because other reads need no trie.
+    """Rebuilding the state trie of an old block would take too long.
+
+    An archive node raises this error only for proofs and state roots. It serves other
+    reads of old state without the trie.
     """
 
 
@@ -259,8 +261,9 @@ class AccountOverride:
     """If set, these slots replace the account's whole storage."""
     state_diff: Mapping[int, int] = field(default_factory=dict)
     precompile: Address | None = None
-    """If set, calls to the overridden account run the precompile that normally has this
-    address. The zero address disables the account's own precompile.
+    """The address of a precompile to move to the overridden account. Calls to the
+    account then run that precompile. If the account is itself a precompile, the zero
+    address disables it.
     """
 
 
@@ -451,12 +454,12 @@ class Executor(Protocol):
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Build a block from those transactions in `raws` that are valid and fit within
-        `limits`.
+        """Build a block from the candidate transactions in `raws`.
 
-        A transaction that does not fit is skipped and not checked against the state. It
-        is still reported as rejected if its encoding or signature is invalid, or if its
-        gas limit exceeds the block's.
+        The block includes the transactions that are valid and fit within `limits`. A
+        transaction that does not fit is skipped without a check of its nonce or
+        balance. It is still reported as rejected if its encoding or signature is
+        invalid, or if its gas limit exceeds the block's.
         """
         ...
 
@@ -469,8 +472,10 @@ class Executor(Protocol):
         ...
 
     def commit(self, digest: Hash32) -> None:
-        """Make an executed block the latest committed block, and drop other executed
-        blocks with the same parent. Committing a block twice has no effect.
+        """Commit an executed block, so that it becomes the latest block.
+
+        Competing blocks with the same parent are discarded. Committing a block twice
+        has no effect.
         """
         ...
 

@@ -100,10 +100,10 @@ class NativeExecutor:
             raise ExecutorFailed(str(error)) from error
 
     def _index_history(self) -> None:
-        """Add missing blocks to the index that serves reads of historical state.
+        """Bring the index of historical state up to date.
 
-        Blocks are missing if an earlier release stored them, or if archive mode was
-        off. Progress is saved to disk, so an interrupted run resumes.
+        The index lacks the blocks that were stored by an earlier release or while
+        archive mode was off. Progress is saved to disk, so an interrupted run resumes.
         """
         newest, _ = self.head
         reached = -1
@@ -138,7 +138,9 @@ class NativeExecutor:
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
     ) -> BuiltBlock:
-        """Build a block, stopping after the transaction that exceeds the time limit."""
+        """Build a block. Once the time limit has passed, finish the current transaction
+        and add no more.
+        """
         asked = _to_build(parent, env, raws, limits)
         return _built(_translating_errors(lambda: self._native.build(*asked)))
 
@@ -220,9 +222,9 @@ class NativeExecutor:
 class NativeView(BaseView):
     """The Rust executor's implementation of `StateView`.
 
-    `native` is the Rust view object. For an old block it may read from an index and
-    have no trie, which proofs need. `rewound` is then a function that rebuilds the
-    block's trie and returns a Rust view of it.
+    `native` is the Rust view object. For an old block, that object may read from an
+    index instead of a state trie. Proofs need the trie, so `rewound` is then a function
+    that rebuilds the trie and returns a second Rust view.
     """
 
     def __init__(self, native: Any, rewound: Callable[[], Any] | None = None) -> None:
@@ -551,7 +553,9 @@ class NativeDevExecutor(NativeExecutor):
 
     @property
     def held(self) -> tuple[int, int, int]:
-        """The number of state layers, hash preimages and bytecodes in memory."""
+        """The sizes of the in-memory history, as (state versions, hash preimages,
+        bytecodes).
+        """
         layers, names, codes = self._native.held
         return layers, names, codes
 

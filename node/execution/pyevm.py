@@ -82,8 +82,9 @@ from chandlery.node.primitives.types import Address, Hash32
 
 CACHED_TRANSACTIONS = 20_000
 MAX_CACHED_BYTES = 4_096
-"""Transactions larger than this are not kept in the cache of decoded transactions.
-Anyone could fill memory with large transactions, and they are seldom read again.
+"""Maximum size of a transaction in the cache of decoded transactions. Larger
+transactions are seldom read again, and caching them would let anyone fill the node's
+memory.
 """
 
 
@@ -276,9 +277,11 @@ class PyEvmExecutor:
         return admitted
 
     def _admit_to(self, execution: BlockExecution, raw: bytes) -> Admitted:
-        """Decode a transaction and run its stateless checks under the hard fork of the
-        block being executed. That fork may be stricter than the genesis fork, which
-        `_admit` uses. Raises TransactionError.
+        """Decode a transaction, and run the checks that need no account state. Raises
+        TransactionError.
+
+        Unlike `_admit`, this method applies the rules of the current block's hard fork.
+        Those rules may be stricter than the genesis rules.
         """
         admitted, rules = self._admit(raw), execution.context.rules
         if rules != self._store.rules:
@@ -369,8 +372,9 @@ Name = tuple[Address, int | None]
 
 @dataclass(frozen=True, slots=True)
 class _Layer:
-    """One version of the state, with the trie nodes, bytecodes, addresses and slot
-    numbers that it added to the store. A rollback removes these again.
+    """One version of the state. It lists the trie nodes, bytecodes, addresses and slot
+    numbers that were new in this version, so that a rollback can remove them from the
+    store.
     """
 
     head: StoredHead
@@ -399,8 +403,8 @@ class MemoryStore(StateStore):
 
     @property
     def durable(self) -> StoredHead | None:
-        """The record of the latest committed block. This store has no disk, so it is
-        always the same as `newest`.
+        """The record of the latest committed block. It always equals `newest`, because
+        this in-memory store has no writes waiting for a disk.
         """
         return self.newest
 
@@ -470,8 +474,8 @@ class MemoryStore(StateStore):
 
     @property
     def held(self) -> tuple[int, int, int, int]:
-        """The numbers of state versions, recorded addresses and slots, bytecodes and
-        trie nodes in memory.
+        """The sizes of the store's contents, as (state versions, changed addresses and
+        slots, bytecodes, trie nodes).
         """
         parts = (self._layers, self.names, self._all_codes, self._all_nodes)
         layers, names, codes, nodes = map(len, parts)
@@ -586,8 +590,8 @@ class PyEvmDevExecutor(PyEvmExecutor):
 
     @property
     def held(self) -> tuple[int, int, int, int]:
-        """The numbers of state versions, recorded addresses and slots, bytecodes and
-        trie nodes in memory.
+        """The sizes of the in-memory history, as (state versions, changed addresses and
+        slots, bytecodes, trie nodes).
         """
         return self._memory.held
 

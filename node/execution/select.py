@@ -114,9 +114,9 @@ def open_forked_executor(
     """Return an in-memory executor for a development chain that is forked from a remote
     chain.
 
-    `genesis` supplies the chain's rules. `first` is the header that stands for the
-    remote block at the fork point. `number_ahead` is the offset that the NUMBER opcode
-    adds to the block height. Raises ExecutorUnavailable.
+    `genesis` supplies the chain's rules. `first` is the local chain's first header, and
+    represents the remote block at the fork point. `number_ahead` is the offset that the
+    NUMBER opcode adds to the block height. Raises ExecutorUnavailable.
     """
     if number_ahead and choose(kind) == "native" and _lacks_number_ahead():
         if kind == "auto":
@@ -183,8 +183,10 @@ def _lacks_number_ahead() -> bool:
 
 
 def slowness(kind: str) -> str:
-    """If the setting "auto" fell back to the slow py-evm executor, return a hint on how
-    to install the fast one. Otherwise return "".
+    """Return a hint on how to install the fast Rust executor, or "" if no hint is
+    needed.
+
+    The hint is needed if `kind` is "auto" and the slow py-evm executor was selected.
     """
     if kind != "auto" or choose(kind) == "native":
         return ""
@@ -194,8 +196,8 @@ def slowness(kind: str) -> str:
 def _open(
     kind: str, directory: Path, genesis: Genesis, settings: StateSettings
 ) -> Executor:
-    """Open an executor. If its state files are corrupt, move them aside and start with
-    a new state, which the node rebuilds by re-executing its blocks.
+    """Open an executor. If its state files are corrupt, move them aside and start from
+    a fresh state. The node then rebuilds the state by re-executing its blocks.
     """
     try:
         return _open_as_it_is(kind, directory, genesis, settings)

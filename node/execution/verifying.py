@@ -29,8 +29,8 @@ from chandlery.node.execution.executor import (
 from chandlery.node.primitives.types import Hash32
 
 VERIFYING_FACTOR = 2
-"""The second executor may take this multiple of the build time limit to verify a block
-that the first executor built.
+"""One executor builds a block, and a second executor verifies it. The time limit for
+verifying is this multiple of the time limit for building.
 """
 
 T = TypeVar("T")
@@ -56,8 +56,8 @@ class VerifyingExecutor:
 
     @property
     def head(self) -> tuple[int, Hash32]:
-        """The number and hash of the latest block whose state both executors have on
-        disk.
+        """The number and hash of the latest block whose state is on disk. If the two
+        executors differ, this is the older of their two blocks.
         """
         return min(self._first.head, self._second.head)
 

@@ -399,7 +399,8 @@ class BlockExecution:
         return roots, sealed, Finished(validators, self._touched())
 
     def _validators(self) -> tuple[Address, ...] | None:
-        # A chain that was forked from a remote one ignores the remote validator set.
+        # A development chain that was forked from a remote chain does not use the
+        # remote chain's validator set.
         if self.world.is_forked:
             return None
         return read_validators(lambda slot: self.world.slot(VALIDATOR_CONTRACT, slot))
@@ -419,8 +420,9 @@ class BlockExecution:
 def call_system(state: ReferenceState, at: Address, data: bytes) -> Exception | None:
     """Call a system contract and return its error, if any.
 
-    The call is skipped if the contract has no code, or if the hard fork that introduces
-    the contract is not active. A loaded state dump may contain the contract earlier.
+    The call is skipped if the contract has no code. It is also skipped before the hard
+    fork that introduces the contract. Checking for code is not enough, because an
+    imported state dump may contain the contract before that fork.
     """
     since = Hardfork.CANCUN if at == BEACON_ROOTS else Hardfork.PRAGUE
     code = state.world.code(at)
@@ -442,7 +444,9 @@ def state_root_of(world: WorldState, sealed: StoreAdditions) -> Hash32:
 
 
 class Finished(NamedTuple):
-    """The validator set and the senders' accounts after a block."""
+    """The results of a block that the node tracks: the new validator set, and each
+    sender's new nonce and balance.
+    """
 
     validators: tuple[Address, ...] | None
     touched: tuple[tuple[Address, int, int], ...]

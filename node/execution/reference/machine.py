@@ -46,9 +46,13 @@ from chandlery.node.primitives.types import Address, Hash32
 
 MAX_ANCESTORS = 256
 MAX_WORD = 2**256 - 1
-"""The largest possible balance, which only a development chain can reach. If a balance
-would overflow, SELFDESTRUCT wraps it around, a transfer fails, and a gas fee is lost.
-The Rust executor behaves the same way.
+"""The largest possible balance. Only a development chain can reach it.
+
+An overflow of the recipient's balance is handled as in the Rust executor:
+
+- SELFDESTRUCT wraps the balance around.
+- A transfer fails.
+- A gas fee is lost.
 """
 
 
@@ -285,8 +289,9 @@ class ReferenceComputation(PragueComputation):
         self._memory = Memory()
         meter = self._gas_meter = GasMeter(message.gas)
         stack = self._stack = Stack()
-        # py-evm's opcodes call the following names as methods of the frame. Binding
-        # them directly to the gas meter and the stack saves a wrapper call each time.
+        # py-evm's opcodes call methods such as `consume_gas` on this call frame. Assign
+        # the methods of the gas meter and the stack directly, to avoid the overhead of
+        # wrapper methods.
         self.consume_gas = meter.consume_gas
         self.return_gas = meter.return_gas
         self.refund_gas = meter.refund_gas

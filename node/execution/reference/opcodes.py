@@ -112,8 +112,11 @@ class Message:
         self.is_create = not to
         self.storage_address = to
         self.code_address = to
-        """The address that determines whether a precompile runs. An EIP-7702 delegation
-        does not change it, so delegating to a precompile does not run that precompile.
+        """The called address. If it is the address of a precompile, that precompile
+        runs.
+
+        This address does not follow EIP-7702 delegations. An account that delegates to
+        a precompile therefore does not run the precompile.
         """
         self.should_transfer_value = True
         self.is_static = False
@@ -579,7 +582,8 @@ def precompiles_of(fork: Hardfork) -> Precompiles:
 def _modexp_of_empty_base(data: bytes) -> bytes | None:
     """Return MODEXP's result for an empty base, or None if the base is not empty.
 
-    This is called after the gas has been charged, which bounds the operand lengths.
+    The caller must charge the gas first. The gas cost is what keeps the operands from
+    being arbitrarily long.
     """
     base_bytes, exponent_bytes, modulus_bytes = extract_lengths(data)
     if base_bytes or not modulus_bytes:

@@ -44,8 +44,8 @@ FORMAT = 1
 FLUSH_BLOCKS = 64
 FLUSH_NODES = 50_000
 MAX_PENDING_NODES = 20 * FLUSH_NODES
-"""While the disk is full, new trie nodes are kept in memory. The executor fails once
-there are more than this many.
+"""Maximum number of unwritten trie nodes to keep in memory while the disk is full.
+Above this number, the executor fails.
 """
 CACHED_NODES = 50_000
 """Maximum number of trie nodes in the read cache. The cache must be bounded, because
@@ -95,8 +95,10 @@ class StateStore:
     rules = Rules()
     """The EVM rules of the chain's first block."""
     number_ahead = 0
-    """The offset that the NUMBER opcode adds to the block height. It is needed when a
-    development chain forks a rollup on which NUMBER returns the layer 1 block number.
+    """The offset that the NUMBER opcode adds to the block height.
+
+    On some rollups, NUMBER returns the layer 1 block number. A development chain that
+    forks such a rollup uses this offset to do the same.
     """
 
     def __init__(self, directory: Path, genesis: Hash32) -> None:

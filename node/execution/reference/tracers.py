@@ -54,8 +54,8 @@ MAX_BYTES = 100_000_000
 
 
 class Budget:
-    """Limits the size of a trace response, by counting the bytes of stack, memory and
-    data that are added to it.
+    """Limits the size of a trace response. It counts the bytes of stack, memory and
+    call data that tracers record.
     """
 
     def __init__(self, most: int = MAX_BYTES) -> None:
@@ -416,8 +416,8 @@ def _log_node(entry: Any, position: int) -> dict[str, Any]:
     }
 
 
-# The target of a call opcode is recorded only if the stack has at least this many
-# items.
+# Minimum number of stack items for a call opcode. With fewer items, the tracer does not
+# record the called address.
 CALL_OPERANDS = 5
 CREATE2_OPERANDS = 4
 
@@ -438,8 +438,8 @@ class TouchTracer:
         self.machine = stepping(self.step)
 
     def begin(self, state: ReferenceState, admitted: Admitted) -> None:
-        """Record the initial values of the accounts that every execution of this
-        transaction accesses: the sender, recipient, coinbase and EIP-7702 signers.
+        """Record the initial values of the accounts that a transaction always accesses.
+        These are the sender, the recipient, the coinbase and the EIP-7702 signers.
         """
         tx, sender = admitted.tx, admitted.sender
         self.touch(state, sender)
@@ -554,10 +554,12 @@ def _address(word: int) -> Address:
 class AccessTracer:
     """Computes the EIP-2930 access list of a transaction.
 
-    The result contains the entries that the transaction already lists, plus the
-    accounts and slots that its opcodes access, even in failed calls. An address that is
-    warm from the start is omitted unless its slots are accessed. Source: go-ethereum
-    eth/tracers/logger/access_list_tracer.go.
+    The result starts with the transaction's own access list. The tracer adds every
+    account and slot that an opcode accesses, even in a failed call. Some addresses,
+    such as the sender, are already warm (EIP-2929) when the transaction starts. Those
+    addresses are added only if one of their slots is accessed.
+
+    Source: go-ethereum eth/tracers/logger/access_list_tracer.go.
     """
 
     def __init__(self) -> None:

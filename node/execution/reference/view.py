@@ -92,7 +92,9 @@ class ReferenceScratch:
     height: int
     """The height of the block whose state was copied."""
     simulated: tuple[Hash32, ...] = ()
-    """The hashes of the simulated blocks that follow the real block at `height`."""
+    """The hashes of the blocks that have been simulated on top of the real chain,
+    oldest first.
+    """
     edited: frozenset[Address] = frozenset()
     precompile_at: Mapping[Address, Address] = field(default_factory=dict)
 
@@ -197,7 +199,7 @@ class ReferenceScratch:
 
 
 def override(world: WorldState, overrides: Mapping[Address, AccountOverride]) -> None:
-    """Apply state overrides as if they had been part of the original state."""
+    """Apply eth_call state overrides to `world`. A later revert does not undo them."""
     for at, change in overrides.items():
         nonce, balance, root, code_hash = world.get(at)
         account = Account(
@@ -295,8 +297,8 @@ Build = Callable[
     [StoredHead, Header, BlockEnv, Sequence[bytes], BuildLimits],
     tuple[BuiltBlock, Uncommitted],
 ]
-"""A function that builds a block on top of a stored block's state, without storing the
-new block.
+"""The type of a function that builds a block on a stored state. The new block is not
+stored.
 """
 
 TRACE_TIME_S = 30.0

@@ -387,12 +387,14 @@ def _wiped() -> tuple[Hash32, dict[bytes, Node]]:
 
 
 WIPED_ROOT, WIPED_NODES = _wiped()
-"""The storage root that marks an account's storage as cleared on a forked chain. The
-slots of such an account read as zero and are not fetched from the remote chain.
+"""A special storage root that means "this account's storage was cleared". It is used on
+a chain that was forked from a remote chain. The account's slots then read as zero and
+are not fetched from the remote chain.
 """
 TOMBSTONE = Account(storage_root=WIPED_ROOT)
-"""The trie entry that marks an account as deleted on a forked chain, so that it is not
-fetched from the remote chain again.
+"""The trie entry that marks an account as deleted. It is used on a chain that was
+forked from a remote chain. Without this marker, the deleted account would be fetched
+from the remote chain again.
 """
 
 
@@ -444,8 +446,8 @@ class Remote:
         return found or b""
 
     def missing(self) -> Missing:
-        """Return the accounts, slots and block hashes that were requested but not
-        cached, since the last call to `learn`.
+        """Return the accounts, slots and block hashes that were requested but not found
+        in the cache. `learn` resets this record.
         """
         return Missing(
             tuple(self._no_accounts), tuple(self._no_slots), tuple(self._no_digests)
@@ -496,8 +498,8 @@ class ForkedWorld(WorldState):
 
     def storage(self, at: Address) -> Storage:
         """Return the cached storage of an account."""
-        # Load the account first. If it was deleted locally, loading it marks its
-        # storage as cleared, so that no slots are read from the remote chain.
+        # Load the account first, to find out whether it was deleted locally. The slots
+        # of a deleted account must not be read from the remote chain.
         self.find(at)
         return super().storage(at)
 
