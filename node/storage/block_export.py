@@ -55,9 +55,11 @@ class BlockExport:
         return bool(self._connection.execute(query, (height, digest)).fetchall())
 
     def batches(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
-        """Yield the blocks from `first` to `last` in batches. They are preceded by the
-        earlier blocks that are needed to verify them against the genesis file: block 1
-        and every block that changed the validator set.
+        """Yield the blocks from `first` to `last` in batches.
+
+        Some earlier blocks are yielded before them: block 1, and every block that
+        changed the validator set. A verifier needs those blocks to check the range
+        against the genesis file.
         """
         continued = [record.height for record in self._genesis.continued]
         links = {1, *continued, *set_changes(self._digest_after, first)}

@@ -80,9 +80,11 @@ class Reader:
     """
 
     def __init__(self, path: Path, synchronous: str) -> None:
-        """Open the database for reading. `synchronous` must match the writer's setting,
-        because whichever connection closes last writes the WAL back into the database
-        file.
+        """Open the database for reading.
+
+        `synchronous` is SQLite's durability setting, and must be the same as for the
+        writing connection. Even a reader can write: the last connection to close copies
+        the write-ahead log into the database file.
         """
         self._path = path
         self._owner = get_ident()
@@ -168,8 +170,9 @@ def remedy(path: Path) -> str:
 SCHEMA_VERSION = 1
 MAX_STAGED_BLOCKS = 256
 MAX_DELETED_ROWS = 2_000
-"""Maximum number of obsolete rows that one flush deletes from the `blooms` table. Only
-the newest row is needed, but databases from earlier releases have one row per block.
+"""Maximum number of obsolete rows to delete from the `blooms` table each time the
+transaction index is written to disk. The table needs only its newest row, but earlier
+releases stored one row per block.
 """
 INDEX_SCHEMA = """
 -- Only its newest height is of use: how far the index reaches.
@@ -187,9 +190,11 @@ places (height, before, count, at) AS (
 INSERT OR IGNORE INTO transactions
 SELECT substr(?, 32 * (before + at) + 1, 32), height, at FROM places ORDER BY 1, 2, 3
 """
-"""The SQL that adds the transactions of several blocks to the index, given their
-concatenated hashes. It is a single statement, because Python must reacquire the GIL
-after each statement. The rows are sorted so that no database page is written twice.
+"""The SQL statement that adds the transactions of several blocks to the index. It takes
+the transaction hashes as one concatenated byte string.
+
+One statement is faster than many, because Python must reacquire the GIL after each
+statement. The rows are sorted so that no database page is written twice.
 """
 
 
@@ -404,9 +409,9 @@ DROP_BODIES = """
 CREATE TEMP TRIGGER drop_bodies AFTER INSERT ON main.blocks
 BEGIN DELETE FROM bodies WHERE height <= new.height; END
 """
-"""An SQLite trigger that runs when a finalized block is inserted. It deletes the stored
-candidate blocks up to that height, which are now obsolete. With the trigger, appending
-a block usually takes a single statement.
+"""An SQLite trigger that deletes obsolete block proposals. When a finalized block is
+inserted, the trigger deletes the stored proposals up to that block's height. Appending
+a block therefore usually takes only one SQL statement.
 """
 HEADER_UP_TO = (
     "SELECT header FROM blocks WHERE height <= ? ORDER BY height DESC LIMIT 1"
@@ -437,9 +442,9 @@ class SqliteBlockStore:
             self.genesis_hash = Hash32(self._meta("genesis"))
             self.oldest = self._height_in_meta("oldest")
             self.deleted_below = self._height_in_meta("deleted_below")
-            """All pruned blocks below this height have been deleted from the database.
-            The blocks from here up to `oldest` are marked as pruned but still await
-            deletion.
+            """Pruned blocks below this height are already deleted from the database.
+            Pruned blocks between this height and `oldest` are still waiting to be
+            deleted.
             """
             lookups = TransactionIndex(folder / LOOKUPS_FILE)
             self._lookups = opened.enter_context(closing(lookups))
@@ -537,8 +542,10 @@ class SqliteBlockStore:
                 )
 
     def set_identity(self, identity: bytes) -> None:
-        """Replace the store's random id, which pairs the store with the validator's
-        record of signed messages (the safety log). Raises StorageFailed.
+        """Replace the block store's random id. Raises StorageFailed.
+
+        The safety log, which records the messages that the validator has signed, holds
+        the same id. Matching ids show that the log and the store belong together.
         """
         with translated(self._path):
             self._writer.execute(SET_META, ("identity", identity))
@@ -594,8 +601,8 @@ class SqliteBlockStore:
 
     def header_at(self, height: int) -> Header | None:
         if self._head is None or height > self._head.height:
-            # Skip the database query for a height beyond the latest block. Consensus
-            # asks for such heights on every vote.
+            # The block does not exist yet, so skip the database query. This case is
+            # frequent: it occurs for every consensus vote.
             return None
         row = self._row("SELECT header FROM blocks WHERE height = ?", height)
         return self._header(row[0]) if row else None
@@ -622,8 +629,8 @@ class SqliteBlockStore:
         among = "WHERE height >= ? ORDER BY height LIMIT ?"
         query = f"SELECT length(block) FROM blocks {among}"
         sizes = accumulate(size for (size,) in self._reader.rows(query, first, count))
-        # Limit the number of rows to read. The sizes here exclude headers and
-        # certificates, so the loop below may return fewer blocks.
+        # Read only about as many rows as fit into `max_bytes`. This estimate ignores
+        # the size of headers and certificates, so the loop below may stop earlier.
         count = min(count, 1 + sum(size <= max_bytes for size in sizes))
         found: list[StoredBlock] = []
         size = 0

@@ -46,8 +46,8 @@ from chandlery.node.storage.system import SYSTEM_FILES
 
 
 def _keep(_: Path) -> None:
-    """A migration that does nothing, for a new directory format that can read the old
-    data unchanged.
+    """Do nothing. This migration is used when a new directory format needs no change to
+    the existing files.
     """
 
 
@@ -68,9 +68,9 @@ STAGING = "blocks.restoring"
 COMMITTED = "blocks.restored"
 REPLACED = ("blocks", "state")
 DISTRUSTED_LOG = f"{SAFETY_LOG}.before-restore"
-"""The name to which a snapshot restore renames the validator's record of signed
-messages. That record is no longer trusted, because it may lack the most recent
-signatures.
+"""The file name under which the old safety log is kept after a snapshot restore. The
+safety log records the messages that the validator has signed. The old log is no longer
+trusted, because it may lack the most recent signatures.
 """
 
 
@@ -98,11 +98,11 @@ class StateDirectory:
         is_returning: bool = False,
     ) -> None:
         """Initialise a node directory with a VERSION file, an empty block store and an
-        empty record of signed messages (the safety log).
+        empty safety log. The safety log records the messages that the validator signs.
 
-        Set `is_returning` if the validator's key has signed before and that record is
-        lost. A marker file is then written in place of the record. Raises StorageFailed
-        if the directory is already initialised.
+        Set `is_returning` if the validator has signed before and has lost its safety
+        log. The marker file `returning` is then written instead of a new log. Raises
+        StorageFailed if the directory is already initialised.
         """
         if (path / "blocks").exists():
             raise StorageFailed(f"{path} is a node's directory already")
@@ -170,18 +170,23 @@ class StateDirectory:
         _complete_restore(self.path)
 
     def distrust_safety_log(self) -> None:
-        """Move the validator's record of signed messages aside. At the next start, the
-        validator does not sign until the chain has passed every height at which it may
-        have signed.
+        """Rename the safety log (the validator's record of signed messages), so that
+        the node stops relying on it.
+
+        After the next start, the validator waits before it signs again. It waits until
+        the chain has passed every height at which it may already have signed.
         """
         _distrust_safety_log(self.path)
 
     def signed_before_restore(
         self, genesis_hash: Hash32, validator: Address
     ) -> SafetyState:
-        """Return what the validator had signed according to the safety log that a
-        snapshot restore moved aside. Return an empty state if that log is missing,
-        corrupt or belongs to another validator or chain.
+        """Return what the validator had signed before the node was restored from a
+        snapshot.
+
+        The data comes from the old safety log (the record of signed messages), which
+        the restore renamed. Return an empty state if that log is missing, is corrupt,
+        or belongs to another validator or chain.
         """
         path = self.path / DISTRUSTED_LOG
         with suppress(FileNotFoundError, SafetyLogCorrupt):
@@ -231,15 +236,17 @@ class StateDirectory:
     def recover(
         self, genesis_hash: Hash32, validator: Address, above: int | None, stamp: str
     ) -> tuple[int, Path | None]:
-        """Create a new safety log (the record of signed messages) that lets the
-        validator sign only at heights greater than `above`.
+        """Create a new safety log, the validator's record of signed messages. The new
+        log forbids signing up to a limit height.
 
-        `above` defaults to the height after the newest stored block, because the
-        validator may already have signed there. It is raised to at least the newest
-        stored block. The old log is renamed with the suffix `stamp`. Signatures from a
-        log that a snapshot restore moved aside are copied into the new one.
+        `above` is the requested limit. By default the limit is the height after the
+        newest stored block, because the validator may already have signed at that
+        height. The limit is never below the newest stored block.
 
-        Returns the height limit that was applied and the old log's new path. Raises
+        The old log is renamed with the suffix `stamp`. If a snapshot restore left an
+        earlier log behind, that log's signatures are copied into the new log.
+
+        Return the limit that was applied and the old log's new path. Raises
         StorageFailed.
         """
         path = self.path / SAFETY_LOG
@@ -271,19 +278,20 @@ class StateDirectory:
         return height, kept
 
     def begin_again(self, genesis_hash: Hash32, validator: Address) -> Path | None:
-        """Replace a damaged block store with an empty one. Return the path to which the
-        old store was moved, if there was one.
+        """Replace a damaged block store with an empty one. Return the new path of the
+        old store, or None if there was no store.
 
-        The validator's record of signed messages (the safety log) is kept, and the new
-        store is paired with it. If that record is also lost or damaged, the `returning`
-        marker is written, so that the validator waits before it signs again.
+        The safety log, which records the messages that the validator has signed, is
+        kept. The new store takes its id from that log. If the log is also lost or
+        damaged, the marker file `returning` is written. The marker makes the validator
+        wait before it signs again.
         """
         kept = self.path / "blocks.damaged"
         if (self.path / "blocks").exists():
             shutil.rmtree(kept, ignore_errors=True)
             (self.path / "blocks").rename(kept)
-        # Delete the account state too, because it belongs to blocks that the new, empty
-        # store does not have.
+        # Delete the account state too. It was computed from the old blocks and would
+        # not match the new, empty block store.
         shutil.rmtree(self.path / "state", ignore_errors=True)
         (self.path / "state").mkdir()
         identity = self._identity_of_log(genesis_hash, validator)
@@ -296,10 +304,11 @@ class StateDirectory:
     def _identity_of_log(
         self, genesis_hash: Hash32, validator: Address
     ) -> bytes | None:
-        """Return the block store id that is recorded in this validator's safety log.
+        """Return the block store's id as recorded in the safety log (the validator's
+        record of signed messages).
 
-        Return None if the log is missing, corrupt or belongs to another validator or
-        chain. An unusable log is renamed to `safety.log.damaged`.
+        Return None if the log is missing, is corrupt, or belongs to another validator
+        or chain. An unusable log is renamed to `safety.log.damaged`.
         """
         log = self.path / SAFETY_LOG
         try:
@@ -490,31 +499,33 @@ WRITTEN = (
     *("LOCK", "VERSION", SAFETY_LOG, RETURNING, "blocks", "state"),
     *("pool.journal", "known_nodes"),
 )
-"""Files and folders that a node must be able to write, including their temporary
-NAME.new copies. `check_access` ignores paths that are neither here nor in READ_ONLY,
-such as `lost+found` or editor backups.
+"""The files and folders that a node must be able to write. The node must also be able
+to write their temporary copies, named NAME.new.
+
+`check_access` checks only the paths in this list and in READ_ONLY. It ignores other
+paths, such as `lost+found` or editor backups.
 """
 
 
 class FilesOfAnother(Exception):
     """A file in the node's directory belongs to another user, and the node cannot
-    access it. The message gives the `chown` command that fixes this.
+    access it.
 
-    Service managers restart the node after this exit code, so it starts once the
-    ownership is fixed.
+    The message gives the `chown` command that fixes the problem. Service managers keep
+    restarting the node after this error, so the node starts as soon as the ownership is
+    fixed.
     """
 
     exit_code = 4
 
 
 def give_to_owner(directory: Path) -> None:
-    """If running as root, give root-owned files to the owner of the directory.
+    """If running as root, transfer the root-owned files in the node's directory to the
+    directory's owner.
 
-        give_to_owner(directory)      # as root: changes the owner of new files
-        check_access(directory)       # as another user: raises FilesOfAnother
-
-    A single command run with `sudo`, or a folder copied out of a container, would
-    otherwise leave files that the node's own user cannot write.
+    Root-owned files appear when a command is run with `sudo` or a folder is copied out
+    of a container. The node's own user could not write those files, and `check_access`
+    would raise FilesOfAnother.
     """
     if os.geteuid() != 0:
         return

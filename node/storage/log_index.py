@@ -45,8 +45,8 @@ HEIGHT_BITS = 32
 HEIGHT_MASK = (1 << HEIGHT_BITS) - 1
 KEY_MASK = (1 << 31) - 1
 ANY_LOG = 0
-"""The index key under which every block that has any log is listed. It serves queries
-that name no address or topic.
+"""A special index key that lists every block with at least one log. It is used for
+queries that name no address or topic.
 """
 STEP_BLOCKS = 5_000
 STEP_ENTRIES = 100_000
@@ -54,8 +54,8 @@ STEP_ENTRIES = 100_000
 `extend` processes.
 """
 PAGE = 64
-"""Number of block heights that a query fetches from the index at a time for each
-address or topic.
+"""Number of block heights to read from the index in one SQL query, per address or
+topic.
 """
 
 
@@ -69,8 +69,8 @@ class LogIndex:
         self._store = store
         self._is_damaged = False
         self.height = self._saved = 0
-        """All blocks up to `height` are indexed. `_saved` is the indexed height that
-        was last written to the file, which may be lower.
+        """`height` is the number of the last indexed block. `_saved` is the value of
+        `height` that was last written to disk, and may be lower.
         """
         try:
             self._open()
@@ -150,13 +150,14 @@ class LogIndex:
     def _page(
         self, groups: list[set[int]], first: int, last: int
     ) -> tuple[list[int], int]:
-        """Return the next batch of matching block heights, and the height up to which
-        the search got.
+        """Return the next batch of matching block heights, and the last height that was
+        searched.
 
-        Each group holds the index keys of one filter condition, and a block must match
-        a key from every group. Candidates come from the group with the fewest matches,
-        and are then looked up in the other groups. This avoids reading a row per block
-        for a very common address or topic.
+        Each element of `groups` holds the index keys for one condition of the log
+        filter. A block matches if it is listed under a key from every group. The search
+        starts with the group that has the fewest matches, and looks up only those
+        blocks in the other groups. A very common address or topic therefore does not
+        cost one row read per block.
         """
         pages = [self._listed(keys, first, last) for keys in groups]
         heights, reached = max(pages, key=lambda page: (page[1], -len(page[0])))
@@ -168,8 +169,8 @@ class LogIndex:
         return sorted(heights), reached
 
     def _listed(self, keys: set[int], first: int, last: int) -> tuple[set[int], int]:
-        """Return up to PAGE of the lowest block heights that are indexed under any of
-        `keys`. Also return the height up to which the search got.
+        """Return the lowest block heights that the index lists under any of `keys`, and
+        the last height that was searched. At most PAGE heights are returned.
         """
         query = "SELECT entry FROM logs WHERE entry BETWEEN ? AND ? ORDER BY 1 LIMIT ?"
         heights: set[int] = set()

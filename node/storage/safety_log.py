@@ -133,8 +133,8 @@ def scan(data: bytes, name: str) -> Scanned:
 
 
 def _payload_size(data: bytes, at: int, checksum: bytes, name: str) -> int:
-    """Return the payload length of the record at offset `at`, or -1 if an interrupted
-    append left its length field incomplete.
+    """Return the payload length of the record at offset `at`. Return -1 if the record's
+    length field was only partly written, as after a crash.
     """
     frame = data[at : at + FRAME_BYTES]
     written = len(data.rstrip(b"\0"))
@@ -271,12 +271,12 @@ class FileSafetyLog:
             self._state = SafetyState(self._state.records, height)
 
     def begin_anew(self, height: int) -> None:
-        """Release the validator from the block that it had prepared (voted to commit)
-        at `height`.
+        """Let the validator vote for a different block at `height`, by forgetting the
+        block that it had prepared (voted to commit).
 
-        Call this when the chain is restarted with fewer validators because too many
-        keys were lost. That block can then no longer be finalized. The records of the
-        signed messages are kept, so the validator still cannot contradict them.
+        Call this when the chain is restarted after too many validator keys were lost.
+        The prepared block can then no longer be finalized. The records of signed
+        messages are kept, so the validator still cannot contradict those messages.
         """
         signed = [r for r in self._state.records if r.height == height]
         if not signed:
@@ -356,8 +356,10 @@ class FileSafetyLog:
 
 
 def state_of(payloads: Sequence[bytes]) -> SafetyState:
-    """Decode a log's record payloads. The result holds the messages signed at the
-    newest height, and the height up to which signing is forbidden.
+    """Decode the record payloads of a safety log.
+
+    The result holds two things: the messages that the validator signed at the newest
+    height, and a height limit. The validator must not sign at or below that limit.
     """
     sign_above, records = 0, list[SafetyRecord]()
     for payload in payloads:

@@ -45,8 +45,8 @@ class SnapshotInvalid(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """Identifies a snapshot: its chain's genesis hash, and the height and hash of the
-    block whose state it contains.
+    """The header record of a snapshot. It holds the chain's genesis hash, and the
+    height and hash of the block at which the snapshot was taken.
     """
 
     genesis_hash: Hash32
