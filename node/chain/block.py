@@ -74,8 +74,8 @@ class Header:
         if len(data) > MAX_HEADER_BYTES:
             raise rlp.RlpError(f"a header of more than {MAX_HEADER_BYTES} bytes")
         raw = rlp.to_list(rlp.decode(data), len(NAMES))
-        # Type the class as Any, because mypyc cannot otherwise compile the `__new__`
-        # call on one of its own classes.
+        # Give `cls` the type Any. Otherwise the mypyc compiler cannot compile the
+        # `__new__` call below.
         kind: Any = cls
         header: Header = kind.__new__(cls)
         for name, item, size in zip(NAMES, raw, SIZES, strict=True):
@@ -147,11 +147,11 @@ class HeaderRules:
     the constant fields. Consensus checks the proposer, and the executor checks the
     roots and the gas used.
 
-    The timestamp must not be below the parent's, and at most `max_clock_drift_s` ahead
-    of local time. A block with the same timestamp as its parent is exempt from the
-    second rule. Without this exemption, a chain whose clocks all ran an hour fast would
-    halt for an hour once they were corrected. Block 1 is never exempt, so that nodes
-    which start early cannot produce it before the genesis time.
+    The timestamp must not be below the parent's. It may be at most `max_clock_drift_s`
+    ahead of local time. This drift limit does not apply if the timestamp equals the
+    parent's. Suppose that all clocks ran an hour fast and were then corrected: without
+    the exemption, the chain would halt for an hour. Block 1 is never exempt, so that it
+    cannot be produced before the genesis time.
     """
 
     gas_limit: int
@@ -208,8 +208,10 @@ class HeaderRules:
 
     def validate_time(self, header: Header, parent: Header, now_s: int) -> None:
         """Raise HeaderInvalid if the header's timestamp is too far ahead of the local
-        time `now_s`. After block 1, a timestamp that equals the parent's is always
-        accepted.
+        time `now_s`.
+
+        The check is skipped if the timestamp is not later than the parent's. Block 1 is
+        always checked.
         """
         moves_time = header.timestamp > parent.timestamp or parent.number == 0
         ahead_s = header.timestamp - now_s

@@ -2,11 +2,11 @@
 
 Validators vote on a change in the contract `contract/Changes.vy`, which stores the
 schedule. The settings for block h + 1 are read from the contract's storage after block
-h, so all nodes agree on them. The contract is deployed only at the first vote. Its
-address is known in advance, because CREATE2 derives the address from the code.
+h, so all nodes agree on them. `read_changes` reads the approved changes, and
+`Schedule.at` returns the settings for a given height.
 
-    schedule = Schedule(genesis.consensus, read_changes(view))
-    schedule.at(height)              # ConsensusConfig
+The contract is deployed only at the first vote. Its address is known in advance,
+because CREATE2 derives the address from the code.
 """
 
 from collections.abc import Callable, Mapping
@@ -30,8 +30,8 @@ CODE_HASH = bytes.fromhex(
 )
 MAX_CHANGES = 1_024
 NOTICE = 20
-"""Minimum number of blocks between the vote that approves a settings change and the
-block at which it takes effect.
+"""A settings change takes effect at least this many blocks after the validators approve
+it.
 """
 CHANGE_FIELD_BITS = 40
 """Number of bits that each setting occupies when a settings change is packed into one
@@ -40,9 +40,11 @@ storage word.
 
 
 SINCE_WIRE = {"prague": 4, "osaka": 5}
-"""For each hard fork, the lowest peer protocol version whose nodes can switch to that
-fork. When you add a fork, implement it in both executors and increase
-`node.transport.handshake.NEWEST_WIRE`, so that peers can tell which nodes support it.
+"""Maps each hard fork to the lowest peer protocol version that supports it.
+
+When you add a fork, implement it in both EVM executors. Also increase
+`node.transport.handshake.NEWEST_WIRE`, so that peers can tell which nodes support the
+new fork.
 """
 
 
@@ -53,8 +55,8 @@ class ReleaseTooOld(Exception):
 
     @classmethod
     def to_run(cls, fork: ForkAt, what: str) -> "ReleaseTooOld":
-        """Create the error for a hard fork that is active but not supported. `what`
-        names the software that lacks the support, for use in the message.
+        """Create the error for an active hard fork that the installed software does not
+        support. `what` is the name of that software in the error message.
         """
         return cls(
             f"from block {fork.height} on, this chain runs {fork.fork}, which {what} "
@@ -89,8 +91,8 @@ class Change(NamedTuple):
 
     @classmethod
     def of(cls, consensus: ConsensusConfig, height: int) -> "Change":
-        """Return a `Change` for block `height` whose values are the unchanged settings
-        in `consensus`.
+        """Return a `Change` that takes effect at block `height`. Its values are copied
+        from the settings in `consensus`.
         """
         return cls(
             round_timeout_ms=consensus.round_timeout_ms,
@@ -142,8 +144,8 @@ class Change(NamedTuple):
         return known.get(self.fork, f"fork {self.fork}")
 
     def is_followed_by(self, wire_version: int | None) -> bool:
-        """Return whether a node with the peer protocol version `wire_version` supports
-        the hard fork that this change selects.
+        """Return whether a peer supports this change's hard fork. `wire_version` is the
+        peer's protocol version.
         """
         since = SINCE_WIRE.get(self.fork_name)
         return since is not None and (wire_version or 0) >= since
@@ -229,11 +231,12 @@ def changes_in(slot: Callable[[int], int]) -> tuple[Change, ...]:
 
 def fork_in(slot: Callable[[int], int], height: int) -> Hardfork | None:
     """Return the hard fork of block `height`, or None if the genesis fork still
-    applies.
+    applies. Raises ReleaseTooOld.
 
-    `slot` reads the voting contract's storage after the parent block. The schedule is
-    searched from the newest change backwards. This reads few slots, because only the
-    newest change can lie in the future. Raises ReleaseTooOld.
+    The validators schedule hard forks by voting in a contract. `slot` returns the value
+    of one of that contract's storage slots, as of the parent block. The search starts
+    at the newest scheduled change. It reads few slots, because only the newest change
+    can lie in the future.
     """
     for at in range(min(slot(0), MAX_CHANGES), 0, -1):
         change = Change.decode(slot(at))

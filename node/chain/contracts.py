@@ -98,7 +98,7 @@ def read_validators(slot: Callable[[int], int]) -> tuple[Address, ...] | None:
 
 def read_candidates(slot: Callable[[int], int]) -> tuple[Address, ...]:
     """Return the addresses that have been proposed as validators but have not joined
-    yet. Each still needs more votes or has yet to accept.
+    yet. A candidate joins once it has enough votes and has accepted the role.
     """
     length = min(slot(CANDIDATES_SLOT), MAX_VALIDATORS)
     words = [slot(CANDIDATES_SLOT + position) for position in range(1, length + 1)]

@@ -44,7 +44,7 @@ certificate must fit into one peer-to-peer message.
 """
 MAX_FILE_BYTES = 64 * 1024 * 1024
 EXACT_MAX = 2**53
-"""The limit up to which a JSON floating-point number represents integers exactly."""
+"""A JSON floating-point number represents every integer up to this value exactly."""
 _NUMBER = re.compile(r"\s*(?:[0-9]{1,78}|0[xX][0-9a-fA-F]{1,64})\s*")
 
 
@@ -168,9 +168,11 @@ class Genesis:
     base_fee_per_gas: int
     continued: tuple[Continuation, ...] = ()
     accepted: frozenset[Hash32] = frozenset()
-    """Hashes of `Continuation` records that the user trusts although they are not in
-    the genesis file. Such a record restarts the chain with fewer validators after keys
-    were lost.
+    """The hashes of additional chain restarts that the user has chosen to trust.
+
+    After too many validator keys are lost, the remaining validators can restart the
+    chain with a `Continuation` record. A record listed here is trusted even if the
+    genesis file does not contain it.
     """
     header: Header = field(init=False, repr=False)
     validators: ValidatorSet = field(init=False, repr=False)
@@ -281,8 +283,9 @@ def parse_genesis(
 def _continued(
     config: Mapping[str, Any], genesis_hash: Hash32
 ) -> tuple[Continuation, ...]:
-    """Parse `config.continued`, the records of restarts with fewer validators after
-    keys were lost. Raises ValueError.
+    """Parse `config.continued` of the genesis file. Raises ValueError.
+
+    Each entry records one restart of the chain after too many validator keys were lost.
     """
     found = []
     for record in config.get("continued", ()):

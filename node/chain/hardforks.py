@@ -117,6 +117,8 @@ def rules_of(schedule: Sequence[ForkAt], max_code_bytes: int) -> Rules:
 
 
 def fork_at(schedule: Sequence[ForkAt], height: int) -> Hardfork:
-    """Return the fork at `height`, which must be an existing block or the next one."""
+    """Return the hard fork that is active at block `height`. The height must be at most
+    one above the latest block.
+    """
     begun = [entry for entry in schedule if entry.height <= height]
     return Hardfork[begun[-1].fork.upper()]

@@ -1,5 +1,6 @@
-"""Proofs that a block is final, that a transaction receipt is in it, and that a shop
-order happened. A verifier needs only the genesis file.
+"""Creates and verifies proofs of block finality, transaction receipts and shop orders.
+
+A verifier needs only the genesis file.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -32,9 +33,11 @@ class ProofInvalid(ValueError):
 
 
 class NotAccepted(ProofInvalid):
-    """The proof crosses a restart of the chain by fewer validators than a quorum, after
-    keys were lost. No signatures can prove such a restart, and the user has not chosen
-    to trust it.
+    """The proof depends on a chain restart that the user has not chosen to trust.
+
+    After too many validator keys are lost, the remaining validators can restart the
+    chain. They are fewer than a quorum, so their signatures cannot prove that the
+    restart is legitimate.
     """
 
     def __init__(self, record: Continuation) -> None:

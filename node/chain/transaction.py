@@ -86,7 +86,8 @@ class Transaction:
 
 
 class TxInfo(NamedTuple):
-    """The fields of a transaction that the pool needs in addition to its raw bytes.
+    """A summary of a transaction, which the transaction pool stores next to the raw
+    bytes.
 
     `max_cost` is value + gas limit * max fee, in wei. For a legacy transaction, the max
     fee and the priority fee both equal the gas price.

@@ -158,8 +158,10 @@ class Verifier(Protocol):
 
 
 class Secp256k1Verifier:
-    """Recovers the signer of a secp256k1 signature. If the expected signer is passed as
-    `likely`, that signer's signatures are checked faster.
+    """Recovers the signer of a secp256k1 signature.
+
+    Pass the expected signer as `likely` to speed up the check of that signer's
+    signatures.
     """
 
     def __init__(self, likely: Address | None = None) -> None:
@@ -276,12 +278,12 @@ def _strangers(signers: Iterable[Address], validators: ValidatorSet) -> list[Add
 
 CONTINUED = b"chandlery/continued/1"
 MINIMUM_SLOT = 65
-"""The validator contract's storage slot for the minimum number of validators. It is
-reset to 1 when the chain is restarted after keys were lost.
+"""The validator contract's storage slot for the minimum number of validators. A restart
+of the chain after a loss of validator keys resets this minimum to 1.
 """
 RECORD_SLOT = int.from_bytes(keccak256(CONTINUED), "big")
-"""The validator contract's storage slot that holds the hash of the latest
-`Continuation`, the record of a restart after keys were lost.
+"""The validator contract's storage slot for the hash of the latest `Continuation`. A
+`Continuation` records a restart of the chain after a loss of validator keys.
 """
 
 
@@ -322,8 +324,8 @@ class Continuation:
 
     @property
     def storage(self) -> dict[int, int]:
-        """The storage slots and values that the first block after the restart writes
-        into the validator contract, to install the remaining validators.
+        """The validator contract's storage slots and values that install the remaining
+        validators. The first block after the chain's restart writes these values.
         """
         members = [int.from_bytes(who, "big") for who in self.validators.addresses]
         words = [len(members), *members, *(0 for _ in self.lost)]
@@ -344,12 +346,17 @@ class Continuation:
 def continuation_after(
     genesis_hash: Hash32, block: Header, members: ValidatorSet, left: ValidatorSet
 ) -> Continuation | None:
-    """Reconstruct the record of a chain restart after `block`.
+    """Reconstruct the record of a chain restart that happened after `block`.
 
-    `members` is the validator set that the block's header names. `left` holds the
-    validators that remained after the others lost their keys. Return None if `members`
-    does not match the header, or if `left` is not a subset of `members` that is smaller
-    than a quorum. The shop's web page implements the same rule in
+    A chain is restarted when too many validators have lost their keys. `members` is the
+    validator set before the restart, and `left` is the set after it. Return None unless
+    all of these conditions hold:
+
+    - The hash of `members` matches the block's header.
+    - `left` is a subset of `members`.
+    - `left` is smaller than a quorum of `members`.
+
+    The shop's web page implements the same rule in
     storefront/pages/static/chain/finality.js.
     """
     lost = tuple(who for who in members.addresses if who not in left)
@@ -362,8 +369,11 @@ def continuation_after(
 def successors(
     continued: Sequence[Continuation], height: int, digest: Hash32
 ) -> ValidatorSet | None:
-    """If the chain was restarted with fewer validators after the block with this height
-    and hash, return those validators. Otherwise return None.
+    """Return the validators that restarted the chain after the given block, or None if
+    there was no restart at that block.
+
+    `continued` lists the chain's restarts. `height` and `digest` are the block's number
+    and hash.
     """
     for one in continued:
         if (one.height, one.parent) == (height, digest):
@@ -374,11 +384,13 @@ def successors(
 def signers_between(
     continued: Sequence[Continuation], above: int, number: int, signers: ValidatorSet
 ) -> ValidatorSet:
-    """Return the validator set that signs block `number`.
+    """Return the validator set that signs block `number`, taking chain restarts into
+    account.
 
-    `signers` is the set that was in force after the earlier block `above`. It is
-    returned unless a record in `continued` restarted the chain with fewer validators
-    between those two blocks.
+    `above` is the number of an earlier block, and `signers` is the validator set after
+    that block. `continued` lists the chain's restarts. If a restart lies between the
+    two blocks, return the validators of the last such restart. Otherwise return
+    `signers`.
     """
     for one in continued:
         if above <= one.height < number:
