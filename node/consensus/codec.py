@@ -141,7 +141,9 @@ class VoteDecoder:
         self._domain = domain
         self._verifier = verifier
         self._known: dict[bytes, tuple[Prepare | Commit, Hash32]] = {}
-        """Maps a vote's bytes before the signature to its payload and signed digest."""
+        """A cache of decoded votes. The key is an encoded vote without its signature.
+        The value is the vote's payload and the hash that validators sign.
+        """
 
     def decode(self, data: bytes, verifier: Verifier | None = None) -> Message:
         """Decode a message and recover its signers, with `verifier` if one is given.
@@ -277,8 +279,10 @@ def decode_evidence(data: bytes) -> Evidence:
 def verify_evidence(
     evidence: Evidence, domain: SigningDomain, verifier: Verifier
 ) -> None:
-    """Raise EvidenceInvalid unless one author signed two different payloads of the same
-    type for the same height and round.
+    """Check a proof of double signing, and raise EvidenceInvalid if the proof is wrong.
+
+    A valid proof holds two different messages signed by the same key. Both must have
+    the same type, height and round.
     """
     first, second = evidence.first.payload, evidence.second.payload
     if first.code != second.code:

@@ -88,10 +88,11 @@ class BuildBlock:
     to be short.
     """
     patience: int = 0
-    """Number of times to double the time limit for building the block. The round
-    timeout has been doubled the same number of times, because the machine is
-    overloaded. Without the extra time, blocks would be smaller and more numerous, which
-    would add to the load.
+    """Number of times to double the time limit for building the block.
+
+    The limit grows together with the round timeout when the machine is overloaded. With
+    a fixed limit, an overloaded node would build many small blocks, and each block adds
+    to the load.
     """
 
 
@@ -116,8 +117,10 @@ class ValidateBlock:
     """
     prepared: bool = False
     """Whether a quorum of validators sent PREPAREs for the block in an earlier round.
-    If so, the block's timestamp is not checked against the local clock. QBFT allows no
-    other block to be proposed then, so rejecting this one would stall the chain.
+
+    If so, the block's timestamp is not checked against the local clock. QBFT requires
+    the proposer to propose this same block again, so rejecting the block would stall
+    the chain.
     """
 
 
@@ -152,11 +155,12 @@ class RecordEvidence:
 
 @dataclass(frozen=True, slots=True)
 class ForbidSigning:
-    """Durably forbid signing up to and including `height` (`SafetyLog.forbid`).
+    """Record on disk that this validator must not sign up to and including `height`.
 
-    A peer delivered a message signed with this validator's key, but the local log of
-    signed messages does not contain it. So either the key is also in use on another
-    host, or the log is an old copy. The engine has already stopped signing.
+    The engine requests this action when a peer delivers a message that has this
+    validator's signature but is missing from the local log of signed messages. Either
+    another host uses the same key, or the log is an old copy. The engine has already
+    stopped signing.
     """
 
     height: int

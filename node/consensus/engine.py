@@ -188,8 +188,8 @@ class Engine:
         return min(needed, last.patience + 1)
 
     def _note_turn(self, parent: Header) -> None:
-        """Record whether the round 0 proposer of the height that just finished got its
-        block finalized or missed its turn.
+        """Record whether the new final block `parent` came from the validator that was
+        first in line to propose it. If not, that validator missed its turn.
         """
         last = self._height.state if self._height is not None else None
         if last is None or last.height != parent.number:
@@ -237,10 +237,10 @@ class Engine:
             self._future.add(peer, message)
 
     def _takes_part(self, signed: AnySigned, state: HeightState) -> bool:
-        """Return whether the message `signed` shows that its author is a validator that
-        takes part in consensus.
+        """Return whether the message `signed` shows that its author is an active
+        validator.
 
-        A vote for a block that this node does not know is not counted as taking part.
+        A vote counts only if this node knows the block that was voted for.
         """
         payload = signed.payload
         return signed.author in state.validators.members and (
@@ -250,10 +250,10 @@ class Engine:
         )
 
     def _on_own_from_peer(self, signed: AnySigned) -> None:
-        """Stop signing if a peer delivers a message that was signed with this node's
-        key but is missing from the local log of signed messages.
+        """Check a message that came from a peer but has this node's own signature.
 
-        In that case another node uses the same key, or the log is outdated.
+        Stop signing if the message is missing from the local log of signed messages. In
+        that case, either another node uses the same key or the log is outdated.
         """
         forbidden = signed.payload.height + 1
         if self._guard.lacks(signed.payload) and self._guard.forbid(forbidden):

@@ -101,8 +101,9 @@ class BlockValidated:
     The value is copied from the ValidateBlock request.
     """
     depends_on_clock: bool = False
-    """Whether the block was rejected only because of this node's own clock or speed.
-    The proposer is not penalized in that case.
+    """Whether the block was rejected only because of a local time check: its timestamp
+    disagrees with this node's clock, or executing it took too long. The proposer is not
+    penalized in that case.
     """
 
 
@@ -138,8 +139,9 @@ class RoutesChanged:
 
 @dataclass(frozen=True, slots=True)
 class SigningForbidden:
-    """Signing is forbidden up to and including `height`. Peers hold messages signed
-    with this validator's key that are missing from its own log of signed messages.
+    """This validator must not sign up to and including `height`, because its log of
+    signed messages is incomplete. A peer has returned a message that has this
+    validator's signature but is not in the log.
     """
 
     at_ms: int

@@ -160,9 +160,9 @@ def is_justified_proposal(
     highest = highest_prepared(message.round_changes)
     if highest is None:
         return fresh
-    # Two ROUND_CHANGEs may report different blocks for the same highest prepared round,
-    # if one comes from a Byzantine validator. The block that has a quorum of PREPAREs
-    # is the one that was really prepared.
+    # A Byzantine validator may lie about which block was prepared, so the ROUND_CHANGEs
+    # may name different blocks for the same round. Trust only the block that has a
+    # quorum of PREPAREs.
     expected = Prepare(
         proposal.height, highest.payload.prepared_round or 0, proposal.digest
     )
@@ -173,8 +173,10 @@ def is_justified_proposal(
 
 
 def _is_quorum_for_round(message: ProposalMessage, validators: ValidatorSet) -> bool:
-    """Return whether the PROPOSAL includes a quorum of ROUND_CHANGEs for its own height
-    and round. Any prepared round that they report must be earlier than that round.
+    """Return whether the PROPOSAL includes a quorum of valid ROUND_CHANGEs.
+
+    Each ROUND_CHANGE must have the PROPOSAL's height and round. If it reports a
+    prepared block, that block must have been prepared in an earlier round.
     """
     proposal = message.signed.payload
     for signed in message.round_changes:
@@ -268,13 +270,13 @@ class Rounds:
     def _next_round(self) -> int:
         """Return the round to enter after a timeout.
 
-        This is the next round, or the lowest later round in which the live validators
-        can form a quorum. A validator that is two or more rounds behind does not count
-        as live: it is Byzantine, or it has crashed and peers are relaying its last
-        messages.
+        Normally this is the next round. But validators never return to an earlier
+        round, so if too many are ahead, the result is the lowest round that can still
+        get a quorum. Validators that are two or more rounds behind are ignored: they
+        are Byzantine or have crashed.
 
-        If many rounds in a row fail, a Byzantine validator may be attending rounds
-        without voting. The node then jumps to the highest round of any live validator.
+        If many rounds in a row fail, a Byzantine validator may be joining rounds
+        without voting. The result is then the highest round of any live validator.
         """
         state = self._state
         coming = [r for r in self._rounds_of_present() if r >= state.round - 1]
@@ -309,8 +311,8 @@ class Rounds:
         return self._out.now_ms - self._config.alive_ms
 
     def pass_on_again(self, routes: Mapping[Address, Sequence[Address]]) -> None:
-        """Relay the latest messages of each validator in `routes` to the peers that are
-        listed for that validator.
+        """Relay validators' latest messages again. `routes` maps each validator to the
+        peers that should receive its messages.
         """
         justified = self._state.justified
         for author, peers in routes.items():
@@ -372,8 +374,8 @@ class Rounds:
         """
         state, prepared = self._state, self._state.prepared
         if round_ - state.round >= self._rounds_to_try:
-            # This jump over many rounds catches up with the validators that are ahead,
-            # so restart the count of failed rounds.
+            # This node is skipping many rounds to catch up with other validators, so
+            # reset its count of failed rounds.
             state.in_vain = 0
         self.enter(round_)
         if prepared is None:
@@ -383,11 +385,12 @@ class Rounds:
         self._out.sign(RoundChangeDraft(change, prepared.prepares), state)
 
     def on_presence(self) -> None:
-        """Adjust the round timer according to which rounds the live validators are in.
+        """Adjust the round timer after learning which rounds the other validators are
+        in.
 
-        The timer restarts, once per round, when a quorum of validators has reached this
-        round. The timer is shortened if a quorum would need validators that are already
-        in later rounds, because validators never return to an earlier round.
+        The timer restarts, once per round, when a quorum of validators is in this
+        node's round. The timer is shortened if so many validators have moved on to
+        later rounds that this round cannot get a quorum.
         """
         state, quorum = self._state, self._state.validators.quorum
         if state.round == 0 or not state.active:
@@ -399,15 +402,16 @@ class Rounds:
         elif sum(r >= state.round for r in rounds) >= quorum:
             full_ms = self._config.timeout_ms(state.patience + state.doublings)
             if not state.accepted:
-                # Shorten the round, but do not end it immediately. Otherwise a
-                # Byzantine validator in a later round could make this node leave before
-                # messages from slow, honest validators arrive.
+                # Shorten the round, but do not end it immediately. Messages from slow,
+                # honest validators may still arrive, and the validator that claims to
+                # be in a later round may be lying.
                 self._out.hasten(TimerKind.ROUND, full_ms // TIMEOUT_DIVISOR, state)
             elif full_ms == self._config.timeout_cap_ms:
-                # The timeout no longer grows, so this node would never catch up with a
-                # validator that is one round ahead. Shorten the round by a quarter.
-                # That leaves enough time, because block execution is limited to half of
-                # the maximum timeout.
+                # The round timeout is at its maximum, so every validator's rounds are
+                # equally long. This node could then never catch up with a validator
+                # that is one round ahead, so shorten this round by a quarter. The block
+                # can still be executed, because execution may take only half of the
+                # maximum timeout.
                 self._out.hasten(
                     TimerKind.ROUND, full_ms - full_ms // TIMEOUT_DIVISOR, state
                 )
@@ -416,8 +420,8 @@ class Rounds:
         """Restart the round timer now that a quorum of validators has reached this
         round.
 
-        The timeout is doubled once for each preceding round that failed although it had
-        a quorum. It is not doubled if this round's proposer appears to be offline.
+        Each preceding round that failed despite having a quorum doubles the timeout.
+        These doublings are skipped if this round's proposer appears to be offline.
         """
         state, config = self._state, self._config
         state.is_live = True
@@ -477,8 +481,8 @@ class Rounds:
             self._propose(event.block, justification)
 
     def on_block_obtained(self, block: BlockReference) -> None:
-        """Propose a block that was just fetched, if it is the previously prepared block
-        that this node must propose again in this round.
+        """Propose a block that was just fetched, if this round requires it. QBFT
+        requires a proposer to propose the block that was prepared in an earlier round.
         """
         justification = self._expected_justification()
         if justification is not None and justification.digest == block.digest:
@@ -486,8 +490,8 @@ class Rounds:
             self._propose(block, justification)
 
     def _expected_justification(self) -> Justification | None:
-        """Return the messages that justify the PROPOSAL that this node is about to
-        send, or None if it is not about to send one.
+        """Return the ROUND_CHANGEs and PREPAREs to include in this node's upcoming
+        PROPOSAL. Return None if this node is not about to propose.
         """
         state = self._state
         return state.justification if state.phase is Phase.PROPOSAL else None
@@ -515,8 +519,8 @@ class Height:
         """Process a message for this height."""
         state, signed = self.state, message.signed
         if signed.author not in state.validators.members:
-            # Ignore the message without a penalty: its author may be a former
-            # validator.
+            # The author is not a validator, so ignore the message. Do not penalize the
+            # peer, because the author may have been a validator until recently.
             return
         if signed.author == self._own:
             self._keep_own(message)
@@ -575,9 +579,10 @@ class Height:
         if evidence is not None:
             self._out.emit(RecordEvidence(evidence))
             if message.signed.author != self._own:
-                # The conflict may mean that two hosts use the same validator key. Send
-                # the message to that validator, so that a host that did not sign the
-                # message can detect the other host.
+                # A validator signed two conflicting messages, perhaps because its key
+                # runs on two hosts. Send the second message back to that validator. If
+                # the receiving host did not sign the message, it learns that its key is
+                # in use elsewhere.
                 self._out.emit(SendTo(message.signed.author, message))
         return False
 

@@ -100,8 +100,8 @@ class MessageLog:
         return _keep(self._commits.setdefault(signed.author, {}), signed)
 
     def add_round_change(self, message: RoundChangeMessage) -> AnySigned | None:
-        """Store a ROUND_CHANGE if it has its author's highest round so far, and return
-        None.
+        """Store a ROUND_CHANGE and return None. Only the one with the highest round is
+        kept for each validator.
 
         If the author already sent a different ROUND_CHANGE for the same round, return
         that earlier one instead.
@@ -266,10 +266,10 @@ class FutureWindow:
 MAX_KNOWN_BLOCKS = 8
 """Maximum number of proposed blocks remembered per height. The oldest are evicted."""
 RELAY_QUOTA = 16
-"""Maximum number of one validator's new messages that this node relays per
-retransmission interval. An honest validator sends at most four messages per round. The
-limit stops a Byzantine validator from flooding peers with messages for ever higher
-rounds.
+"""Maximum number of messages relayed per validator and retransmission interval.
+
+An honest validator sends at most four messages per round. The limit stops a Byzantine
+validator from flooding peers with messages for ever higher rounds.
 """
 
 
@@ -313,8 +313,9 @@ class HeightState:
     refusal: str
     """The reason why this node may not sign at this height; empty if it may."""
     missed: int
-    """Number of times in a row that this height's round 0 proposer has recently missed
-    its turn to propose.
+    """Number of consecutive recent turns that the proposer of round 0 has missed. A
+    validator misses its turn when it is first in line to propose but another
+    validator's block becomes final.
     """
     patience: int
     """Number of times that every timeout is doubled because the last block was slow."""
@@ -322,8 +323,8 @@ class HeightState:
     proposal_wait_ms: int
     """Milliseconds to wait for a PROPOSAL in round 0 before the round times out."""
     begun_ms: int | None = None
-    """The time at which round 0 began on this node. None if the round has not begun, or
-    if a PROPOSAL arrived before the start timer fired.
+    """The time at which round 0 began on this node. None if the round has not begun
+    yet, or if this node received the PROPOSAL before it started the round itself.
     """
     height: int = field(init=False)
     round: int = 0
@@ -346,20 +347,21 @@ class HeightState:
     `Rounds.on_presence`).
     """
     failed_live: int = 0
-    """Number of consecutive rounds that timed out even though a quorum of validators
-    had reached the round or a PROPOSAL had been accepted.
+    """Number of consecutive rounds that timed out despite being active. A round is
+    active once a quorum of validators has reached it or its PROPOSAL has been accepted.
     """
     doublings: int = 0
     """Number of times that the current round's timeout is doubled. These doublings are
     in addition to those in `patience`, which apply to every round of the height.
     """
     in_vain: int = 0
-    """Number of consecutive round timeouts that occurred although enough validators for
-    a quorum were live and at most one round behind this node.
+    """Number of consecutive rounds that timed out although a quorum of validators was
+    online. Validators that are two or more rounds behind this node do not count as
+    online.
     """
     justified: ProposalMessage | None = None
-    """The latest PROPOSAL that passed QBFT's justification check. It is kept so that it
-    can be relayed to peers even after its round has ended.
+    """The latest PROPOSAL that passed QBFT's justification check. This node keeps the
+    message after its round has ended, because peers may still need to have it relayed.
     """
 
     def __post_init__(self) -> None:
@@ -423,11 +425,11 @@ class Relay:
         self._counts.clear()
 
     def peers_for(self, source: Address | None, message: Message) -> list[Address]:
-        """Return the peers to which `message` should be relayed, excluding `source`,
-        the peer that delivered it.
+        """Return the peers to which `message` should be relayed. The message came from
+        the peer `source`, which is left out.
 
-        The list is empty if the message was relayed before, or if RELAY_QUOTA messages
-        of its author have already been relayed in this interval.
+        The list is empty if the message was relayed before. It is also empty once the
+        message's author has used up its RELAY_QUOTA for this retransmission interval.
         """
         author, payload = message.signed.author, message.signed.payload
         peers = self.routes.get(author)
@@ -465,10 +467,10 @@ class Outbox:
         self._effects.append(effect)
 
     def sign(self, draft: Draft, state: HeightState) -> None:
-        """Request that the unsigned message `draft` be logged to disk, signed and
-        broadcast.
+        """Request three steps for the unsigned message `draft`: log it to disk, sign it
+        and broadcast it.
 
-        Nothing is requested if the message conflicts with one that was signed earlier.
+        Do nothing if the message conflicts with one that this validator signed earlier.
         """
         if not state.active:
             return

@@ -59,10 +59,13 @@ class SafetyState:
     """The content of the safety log, the file that lists what this validator has
     signed.
 
-    `records` holds the entries of the latest height, oldest first. Nothing may be
-    signed up to and including height `sign_above`, which is set when the log turns out
-    to be an old or duplicated copy. `can_sign` is False if the log is missing or
-    belongs to another validator or chain; the node then does not vote.
+    `records` holds the entries of the latest height, oldest first.
+
+    The validator may sign only at heights above `sign_above`. That height is raised
+    when the log turns out to be an old or duplicated copy.
+
+    `can_sign` is False if the log is missing or belongs to another validator or chain.
+    The node then does not vote.
     """
 
     records: tuple[SafetyRecord, ...] = ()
@@ -128,8 +131,8 @@ class SigningGuard:
         return ""
 
     def forbid(self, height: int) -> bool:
-        """Forbid signing up to and including `height`. Return False if signing at that
-        height was already forbidden in this way.
+        """Forbid signing up to and including `height`. Return False if an existing ban
+        already covers that height.
         """
         news = height > self._sign_above
         self._sign_above = max(self._sign_above, height)
@@ -187,11 +190,10 @@ class SigningGuard:
         return round_ == self.round and not blocking
 
     def lacks(self, payload: Payload) -> bool:
-        """Return whether the local log of signed messages is missing `payload`, a
-        message that was signed with this node's key.
+        """Return whether the local log of signed messages is missing `payload`.
 
-        Only the latest logged round and later rounds can be checked. The result for a
-        message from an earlier round is False.
+        `payload` must come from a message with this node's signature. Only the latest
+        logged round is kept in memory, so the result is False for any earlier round.
         """
         if not self._can_sign:
             return False
@@ -201,12 +203,11 @@ class SigningGuard:
         return self._payloads.get(payload.code) != payload
 
     def drafts(self) -> Iterator[Draft]:
-        """Yield the messages that were signed in the latest round, so that they can be
-        sent again after a restart.
+        """Yield the messages that this validator signed in its latest round, so that
+        they can be sent again after a restart.
 
         A PROPOSAL is omitted, because its block was not stored on disk. A ROUND_CHANGE
-        is omitted if the PREPAREs that it must include have since been replaced by
-        those of a later round.
+        is omitted if the PREPAREs that belong in it are no longer stored.
         """
         for code in ORDER:
             payload = self._payloads.get(code)

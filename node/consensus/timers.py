@@ -22,8 +22,9 @@ MAX_MISSED_TURNS = 3
 for each turn that the proposer has recently missed.
 """
 PROMPT_MARGIN_MS = 25
-"""Safety margin in the timeout for a proposer that is presumed to be offline. That
-timeout is this margin plus 1.5 times the longest observed delay of a PROPOSAL.
+"""Safety margin in the timeout for a PROPOSAL from a validator that seems to be
+offline. The timeout is this margin plus 1.5 times the longest observed wait for a
+PROPOSAL.
 """
 MAX_HALVINGS = 4
 """Maximum number of times that a new block's gas, size and build time limits are
@@ -35,8 +36,8 @@ message.
 """
 RESENDS_PER_TIMEOUT = 2
 TIMEOUT_DIVISOR = 4
-"""A round's timeout is divided by this number when so many validators have moved on to
-later rounds that the round cannot reach a quorum.
+"""Divisor that shortens the timeout of a round that can no longer get a quorum. That
+happens when too many validators have moved on to later rounds.
 """
 MAX_ROUND_JUMP = 1_000
 """Maximum number of rounds that a validator skips after one timeout. The limit stops a
@@ -61,9 +62,10 @@ class EngineConfig:
     round_timeout_ms: int = 2_000
     round_timeout_cap_factor: int = 8
     proposal_floor_ms: int = 0
-    """Minimum time to wait for a PROPOSAL in round 0. It is needed for on-demand block
-    production, where the two delays that otherwise give this minimum (`gathering_ms`
-    and `min_block_interval_ms`) are zero.
+    """Minimum time to wait for a PROPOSAL in round 0.
+
+    Normally `gathering_ms` and `min_block_interval_ms` provide this minimum. Both are
+    zero on a chain that produces blocks on demand, so this field takes their place.
     """
 
     @classmethod
@@ -87,9 +89,9 @@ class EngineConfig:
         """Return the engine settings for a chain, adjusted for on-demand block
         production.
 
-        If the chain has the default block interval, round 0 begins as soon as the
-        engine is notified of pending transactions. `node.driver.pacing` then batches
-        transactions by delaying that notification.
+        A chain with the default block interval produces blocks on demand. The engine
+        then starts a block as soon as it is told that transactions are pending.
+        Batching is left to `node.driver.pacing`, which delays telling the engine.
         """
         config = cls.of(own, consensus)
         if not follows_need(consensus):
@@ -120,11 +122,11 @@ class EngineConfig:
         return min(full_ms, max(short_ms, floor_ms))
 
     def patience_after(self, needed_ms: int) -> int:
-        """Return how many times the base round timeout must be doubled to reach at
-        least twice `needed_ms`.
+        """Return how many times to double the round timeouts after a slow block.
 
         `needed_ms` is the time that the last block took from its PROPOSAL to finality.
-        Doubling stops at the maximum round timeout.
+        The base timeout is doubled until it is at least twice that time, or reaches the
+        maximum round timeout.
         """
         doublings = 0
         while self.timeout_ms(doublings) < min(2 * needed_ms, self.timeout_cap_ms):
@@ -157,11 +159,12 @@ def follows_need(consensus: ConsensusConfig) -> bool:
 def missed_turns(
     recent_coinbases: Sequence[Address], validators: ValidatorSet, proposer: Address
 ) -> int:
-    """Return how many of its latest turns in a row `proposer` missed.
+    """Return how many consecutive recent turns the validator `proposer` has missed.
 
-    A turn is a height at which it proposes in round 0. The turn is missed if another
-    validator's block became final. The count stops at MAX_MISSED_TURNS.
-    `recent_coinbases` is ordered oldest first.
+    A validator has a turn when it is first in line to propose a block. It misses the
+    turn if another validator's block becomes final. The count stops at
+    MAX_MISSED_TURNS. `recent_coinbases` lists the proposers of recent blocks, oldest
+    first.
     """
     missed = 0
     for position in range(len(recent_coinbases) - 1, 0, -1):
@@ -176,13 +179,14 @@ def missed_turns(
 
 
 class ProposerTimeouts:
-    """Chooses how long to wait for each validator's PROPOSAL in round 0, based on how
-    that validator behaved in its earlier turns as proposer.
+    """Chooses how long to wait for each validator's PROPOSAL in round 0.
 
-    A proposer that missed a turn and has sent nothing since is presumed to be offline.
-    Its timeout is only a little longer than the observed delay of other validators'
-    PROPOSALs. Once it sends messages again, it gets the full timeout in its next turn.
-    The timeout of a live proposer is halved for each turn that it misses.
+    A validator that missed its turn to propose and has sent nothing since is presumed
+    to be offline. It gets only a little more time than the other validators have needed
+    to propose. It gets the full timeout again once it resumes sending messages.
+
+    If a validator is online but misses turns anyway, each missed turn halves its
+    timeout.
     """
 
     def __init__(self) -> None:
@@ -194,8 +198,8 @@ class ProposerTimeouts:
         """The latest height at which each validator missed its turn to propose a block.
         """
         self._ignored: dict[Address, int] = {}
-        """For each validator, the number of consecutive turns to propose that it missed
-        even though it was sending other messages.
+        """For each validator, how many times in a row it failed to propose a block
+        despite being online.
         """
 
     def on_signed(self, author: Address, height: int) -> None:
@@ -252,9 +256,9 @@ def block_halvings(round_: int, missed: int) -> int:
     """Return how many times to halve the gas, size and build time limits of a new
     block.
 
-    In round 0, the limits are halved once for each turn that the proposer recently
-    missed, because the other validators wait less long for such a proposer. From round
-    2 on, the limits are halved in every round, in case earlier rounds failed because
-    their blocks were too large.
+    In round 0, the limits are halved once for each recently missed turn of the
+    proposer. Such a proposer gets a shorter timeout, so it must build its block faster.
+    From round 2 on, the limits are halved in every round, in case the earlier blocks
+    were too large.
     """
     return min(missed if round_ == 0 else round_ - 1, MAX_HALVINGS)
