@@ -67,8 +67,10 @@ class AccountRefresher:
 def _changed_senders(
     executor: Executor, digest: Hash32, known: Mapping[Address, tuple[int, int]]
 ) -> list[Address]:
-    """Return the senders whose (nonce, balance) after the block `digest` differs from
-    their entry in `known`.
+    """Return the senders whose nonce or balance has changed.
+
+    The values in `known` are compared with the state after the block with hash
+    `digest`.
     """
     senders = list(known)
     try:

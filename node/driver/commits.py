@@ -41,9 +41,9 @@ limit, the next commit waits until the entries are written.
 """
 WRITE_AFTER_S = 10.0
 INDEX_BATCH_BLOCKS = MAX_UNWRITTEN // 2
-"""The transaction index is written to disk once this number of blocks is waiting, or
-after WRITE_AFTER_S. Writes are batched because each write touches pages all over the
-index.
+"""Number of blocks whose transaction index entries are written to disk in one batch. A
+smaller batch is written after WRITE_AFTER_S. Batching helps because each write touches
+pages all over the index.
 """
 CHANGES_BITS = bits_of(CHANGES_CONTRACT)
 """The bits that are set in a block's logs bloom when the block contains a validator's
@@ -105,10 +105,9 @@ class Commits:
             return
         prepared = context.ports.store.body(digest)
         if prepared is None:
-            # The block's body is no longer available here. Either block sync has
-            # already committed the block, or the body was evicted from memory after
-            # many rounds. In the second case, block sync will fetch the block from a
-            # peer.
+            # This node no longer has the block's body. Either block sync has already
+            # committed the block, or the body was evicted from memory. An evicted block
+            # is later downloaded from a peer by block sync.
             log.warning("block %d is committed without a body", certificate.height)
             return
         block = Block.decode(prepared)
@@ -129,9 +128,9 @@ class Commits:
             try:
                 body = await self._execute(certified)
             except UnknownState:
-                # The state of this block's parent has been pruned. That is expected if
-                # consensus committed later blocks while this task was waiting to
-                # execute the block.
+                # The block cannot be executed, because its parent's state has been
+                # pruned. This is harmless if consensus has meanwhile committed a block
+                # at this height.
                 if number <= self._context.height:
                     return
                 raise
@@ -181,8 +180,8 @@ class Commits:
                 nonlocal is_committed
                 store.append(final)
                 with lane.taken() as is_free:
-                    # If the executor is idle, commit its state on the current thread.
-                    # This saves a switch to the executor's own thread.
+                    # If the block executor is idle, commit the block's state right
+                    # here. That avoids a switch to the executor's thread.
                     if is_free:
                         commit()
                         is_committed = True

@@ -48,8 +48,8 @@ class DriverTasks:
 
     def __init__(self, on_failure: Callable[[BaseException], None]) -> None:
         self._on_failure = on_failure
-        # Maps each task to the block height whose commit cancels the task, or to -1 if
-        # no commit cancels it.
+        # Maps each task to a block height. The task is cancelled when the block at that
+        # height becomes final. A height of -1 means never.
         self._tasks: dict[asyncio.Task[None], int] = {}
         self._alarms: list[Alarm] = []
 
@@ -154,13 +154,18 @@ SMALL_GAS = 500_000
 class ExecutorLane:
     """A lock that lets one caller at a time change the block executor's state.
 
-        executed = await lane(partial(executor.execute, block))  # on its thread
-        with lane.taken() as is_free:                            # on this thread
-            if is_free:
-                executor.commit(digest)
+    There are two ways to use an instance `lock`:
 
-    The second form avoids switching to the executor's thread and back, which costs
-    more than executing a small block.
+        # Wait for the lock, and run a function on the executor's thread.
+        result = await lock(function)
+
+        # Take the lock only if it is free, and stay on the current thread.
+        with lock.taken() as is_free:
+            if is_free:
+                function()
+
+    The second way avoids two thread switches, which cost more than executing a small
+    block.
     """
 
     def __init__(self, lanes: Lanes) -> None:
@@ -266,9 +271,10 @@ def _give_up(future: "asyncio.Future[A | None]") -> None:
 
 
 MAX_BODIES = 12
-"""Maximum number of executed, not yet final blocks that are kept in memory. It is below
-the executor's own limit (MAX_PENDING_BLOCKS), so that the executor has room for blocks
-from block sync as well.
+"""Maximum number of executed blocks that are kept in memory until one becomes final.
+
+The block executor can hold MAX_PENDING_BLOCKS such blocks. This limit is lower, to
+leave room for blocks that are downloaded by block sync.
 """
 
 
@@ -349,12 +355,11 @@ class DriverSettings:
     request_timeout_ms: int = 400
     """Timeout of a request to a peer, after which another peer is asked."""
     link_grace_ms: int = 250
-    """Time for which a connection to a validator may be down before this node asks the
-    other validators to relay that validator's messages.
+    """Grace period after losing the connection to a validator. When it ends, this node
+    asks the other validators to relay the disconnected validator's messages.
     """
     sync_grace_ms: int = 300
-    """Time for which a peer may be ahead of this node before this node requests the
-    missing blocks.
+    """Delay between learning that a peer has newer blocks and requesting those blocks.
     """
     sync_timeout_ms: int = 3_000
     """Timeout of a request for blocks."""
@@ -363,8 +368,8 @@ class DriverSettings:
     to its peers. A status message is also sent after a block is committed.
     """
     signature_check_ms: int = 5_000
-    """Interval at which this node asks its peers for the latest messages signed with
-    its own key, to detect whether the key is also in use elsewhere.
+    """Interval between checks that no other host signs with this node's key. Each check
+    asks the peers for the latest messages signed with that key.
     """
     disk_retry_ms: int = 1_000
     """Interval between attempts to write to a full disk."""
@@ -415,8 +420,8 @@ class DriverPorts:
     for takes effect.
     """
     on_wasted: Callable[[Address, int], None] = _unheard
-    """Called with a peer's address and the number of transactions from that peer that
-    were just checked and refused.
+    """Called after transactions from a peer were refused. The arguments are the peer's
+    address and the number of refused transactions.
     """
 
 
@@ -458,8 +463,9 @@ class Context:
     The default is replaced once the `TransactionIntake` queue has been created.
     """
     foreign_signature_ms: int | None = None
-    """The last time at which a peer delivered a message that was signed with this
-    node's key but is missing from its local log of signed messages.
+    """The last time that this node saw a signature by its own key that is not in its
+    log of signed messages. Such a signature means that another host uses the key, or
+    that the log is outdated.
     """
     executor_lane: ExecutorLane = field(init=False)
     participation: Participation = field(init=False)
@@ -554,8 +560,9 @@ class Context:
     def gas_of(self, transactions: Sequence[Hash32]) -> float:
         """Return the sum of the gas limits of the transactions with these hashes.
 
-        Return infinity if a transaction is not in the pool, or if there are so many
-        that the sum must reach SMALL_GAS.
+        Callers use the sum to recognize small blocks. Return infinity if a transaction
+        is not in the pool. Also return infinity if the transaction count alone implies
+        at least SMALL_GAS.
         """
         if len(transactions) * TRANSFER_GAS >= SMALL_GAS:
             return math.inf

@@ -61,8 +61,10 @@ class DriverStatus:
     """The node's status, for `chandlery status`, `chandlery doctor` and the metrics."""
 
     engine: EngineStatus | None
-    """The consensus engine's status, or None if consensus has not started. A validator
-    starts consensus only after enough peers have reported what its key signed earlier.
+    """The consensus engine's status, or None if consensus has not started.
+
+    At startup, a validator first checks its log of signed messages against its peers'
+    records. Consensus starts once enough peers have answered.
     """
     height: int
     digest: Hash32
@@ -104,9 +106,8 @@ class DriverStatus:
     next_change: Change | None
     """The next scheduled change to the consensus settings, if any."""
     foreign_signature_age_ms: int | None
-    """Milliseconds since a peer last delivered a message that was signed with this
-    node's key but is missing from its local log of signed messages. None if that never
-    happened.
+    """Milliseconds since this node last saw a signature by its own key that is not in
+    its log of signed messages. None if it has never seen one.
     """
     is_at_head: bool = False
     """Whether peers confirm that this node has the network's newest block."""
@@ -115,37 +116,34 @@ class DriverStatus:
 
 
 class Driver:
-    """A node's driver. Construct, run and stop it like this:
+    """The node's main loop, which connects consensus to the disk, the network and the
+    block executor. A node whose key is not a validator's follows the chain and never
+    signs.
 
-        clock = SystemClock()                               # node.storage.system
-        lanes, close_lanes = thread_lanes()
-        directory = StateDirectory.open(path)               # node.storage.directory
-        store, safety = directory.open_stores(genesis.digest, key.address)
-        executor, mesh = ...                                # an Executor, a Network
-        ports = DriverPorts(clock, lanes, store, safety, executor, mesh, key, verifier)
-        pool = TxPool(limits, zero_base_fee=genesis.consensus.zero_base_fee)
-        driver = Driver(genesis, ports, pool, Gossip(pool))
+    Use a driver in this order:
 
-        await driver.start()      # the executor catches up with the block log
-        ...                       # start the mesh with driver.inbox, serve RPC
-        await driver.run()        # returns after stop(), or raises a fatal error
-        driver.stop()             # from a signal handler, on the same loop
+    1. Construct it. `ports` holds its external dependencies, such as the block store.
+    2. Await `start`, which recovers the chain state from disk.
+    3. Start the peer network with `inbox` as its message handler, and serve JSON-RPC.
+    4. Await `run`, which returns after `stop` is called on the same event loop.
+    5. Close the dependencies in this order: peer network, block store, log of signed
+       messages, executor, worker threads, state directory.
 
     `start` raises StorageFailed (exit code 4). `run` raises StorageFailed (4),
-    RefusedForSafety (3) or ExecutorFailed (4). None of them may be retried in the same
-    process. The caller closes mesh, store, safety log, executor, lanes and directory,
-    in this order. A node whose key is not a validator follows and never signs.
+    RefusedForSafety (3) or ExecutorFailed (4). After any of these errors, the process
+    must exit instead of retrying.
 
-    JSON-RPC uses these members on the event loop:
-        driver.head                       the newest FinalBlock
-        await driver.submit(raws)         a hash or a TxError for each transaction
-        driver.heads                      a Topic of final blocks
-        driver.admitted, driver.dropped   Topics of the pool's admissions and drops
-        driver.status()                   a DriverStatus
-        driver.pool                       the TxPool, for reading only
+    The JSON-RPC server uses these members on the event loop:
+        head                the newest final block
+        submit()            adds transactions to the pool
+        heads               publishes each final block
+        admitted, dropped   publish the transactions that the pool admits and drops
+        status()            returns the node's status
+        pool                the transaction pool, for reading only
 
     Any thread may read blocks and receipts from `driver.store`, and state from
-    `driver.executor.view(digest)`. A new head is published once both contain it.
+    `driver.executor.view(digest)`. A block is published only once its data and its
+    state can both be read.
     """
 
     def __init__(
@@ -311,16 +309,17 @@ class Driver:
         return EngineLoop(self._engine, context, handlers, self._on_records)
 
     def _on_records(self, records: Sequence[SafetyRecord]) -> None:
-        """Take note of consensus messages that this node is about to sign and send.
-        `records` holds their log entries.
+        """Handle the log entries (`records`) of consensus messages that this node is
+        about to sign. Remember the entries, and send any pending status message along
+        with the votes.
         """
         self.inbox.own.note(records)
         if records:
             self.inbox.spreading.on_vote()
 
     def _begin(self) -> None:
-        """Start consensus, provided that enough peers have reported which messages this
-        node's key signed earlier.
+        """Start consensus, unless the startup check of this validator's log of signed
+        messages is still waiting for answers from peers.
         """
         if not self._commits.begun and self.inbox.own.is_confirmed:
             self._commits.begin()

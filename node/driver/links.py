@@ -20,33 +20,33 @@ from chandlery.node.gossip.records import (
 from chandlery.node.primitives.types import Address
 
 MIN_WITNESSES = 2
-"""Number of validators or validator candidates that must report seeing this node at the
-same IP address before this node adds that address to its announced endpoints.
+"""Number of peers that must agree on this node's IP address before this node announces
+that address. Only validators and validator candidates count.
 """
 CORRECTION_MS = 5_000
-"""Minimum time after signing an announcement of this node's addresses before a
-corrected announcement may be signed.
+"""Minimum delay before this node corrects its last announcement of its network
+addresses.
 """
 
 
 class PeerExchange:
-    """The exchange of network addresses between peers.
+    """Exchanges network addresses with peers, so that nodes that have moved can find
+    each other without a change of configuration.
 
-    A node signs a record of its addresses (`node.gossip.records`) at startup, when they
-    change, and every hour. A new peer receives all known records, and new records are
-    forwarded to all peers. So nodes that have moved find each other through any third
-    node, without a change of configuration.
+    Each node signs a record of its addresses (`node.gossip.records`) at startup, after
+    an address change, and every hour. A new peer receives all known records, and new
+    records are forwarded to all peers.
 
     Below, a member is a validator or a validator candidate.
 
-    Peers also report the IP address from which they see this node connect. If several
-    members report the same address, a node with a configured endpoint adds that address
-    to its record. A node without a configured endpoint announces the address only if it
-    belongs to the node's own machine and not to a router.
+    Peers also tell this node which IP address its connections come from. If an endpoint
+    is configured, this node also announces the IP address that several members agree
+    on. If none is configured, it announces the reported IP address only if that address
+    belongs to this machine and not to a router.
 
     A member's record is accepted from any peer. A non-member's record is accepted only
-    from that node, from members, and from peers that this node dialled. So a non-member
-    that connects to this node can add only its own record.
+    from the non-member itself, from members, and from peers that this node dialled. So
+    a non-member that connects to this node can add only its own record.
     """
 
     def __init__(self, context: Context) -> None:
@@ -129,9 +129,10 @@ class PeerExchange:
         await ports.lanes.background(lambda: ports.records.save(known))
 
     def _renew(self) -> None:
-        """Sign fresh records of this node's peer endpoints and of its public JSON-RPC
-        URL. A record is skipped if it would be empty and there is no earlier address to
-        withdraw.
+        """Sign fresh announcements of this node's peer endpoints and public JSON-RPC
+        URL.
+
+        An empty announcement is signed only to withdraw a previously announced address.
         """
         ports = self._context.ports
         self._signed_ms = self._context.now_ms
@@ -147,8 +148,8 @@ class PeerExchange:
     def _endpoints(self) -> str:
         """Return the HOST:PORT endpoints that this node should announce.
 
-        They are the configured endpoint, and the same port at the IP address from which
-        validators see this node connect.
+        The first is the configured endpoint. If validators see this node at a different
+        IP address, a second endpoint combines that address with the configured port.
         """
         endpoint = self._context.settings.endpoint
         host, _, port = endpoint.rpartition(":")
@@ -171,11 +172,11 @@ class PeerExchange:
         return both if is_other and is_location(RecordKind.PEERS, both) else endpoint
 
     def _added_to(self, endpoint: str, port: str) -> str:
-        """Return the peer-reported IP address that this node's last address record
-        listed in addition to `endpoint`, or "".
+        """Return the extra IP address that this node last announced beside the
+        configured `endpoint`, or "".
 
-        The address is reused because, after a restart, too few peers may report it
-        again.
+        The extra address was learned from peers. It is reused after a restart, when too
+        few peers may be connected to confirm it.
         """
         known = self._book.get(self._own, RecordKind.PEERS)
         before, _, added = (known.location if known else "").rpartition(" ")
@@ -219,29 +220,30 @@ def _host(info: PeerInfo) -> str:
 
 
 REPEAT_MS = 2_000
-"""Interval at which a validator repeats its report of the validators that it is not
-connected to.
+"""Interval at which a validator repeats its report of missing connections to other
+validators.
 """
 
 
 class Routes:
-    """The routes by which this node relays messages between peers that are not
-    connected to each other.
+    """Decides which messages this node relays between peers that have no direct
+    connection.
 
-    Validators send their messages to all connected peers. Where a connection is
-    missing, other validators relay, so any connected graph is sufficient:
+    Validators send their messages to all connected peers. Relaying covers the missing
+    connections, so the validators need not form a full mesh:
 
-    - Each validator tells the others which validators it is not connected to
-      (`Unlinked`). It does so shortly after a change, and repeats the report while
+    - Each validator reports its missing connections to the other validators
+      (`Unlinked`). It reports shortly after a change, and repeats the report while
       connections are missing.
-    - A consensus message is relayed once to the peers that are not connected to its
-      author (`node.consensus.round_state.Relay`), and so are transactions
-      (`node.gossip`). Each connection carries a message at most once in each direction.
+    - Each consensus message is relayed once to the peers with no connection to its
+      author (`node.consensus.round_state.Relay`). Transactions are relayed in the same
+      way (`node.gossip`). A connection carries a message at most once in each
+      direction.
 
-    A non-validator immediately forwards transactions from its inbound peers to the
-    peers that it dialled.
+    A non-validator immediately forwards transactions from its inbound peers to its
+    outbound peers.
 
-    A peer's report affects only what that peer receives, so a false report gains
+    A report affects only what the reporting peer receives, so a false report gains
     nothing. Peers that run the first release send no reports and receive no relayed
     messages.
     """
@@ -251,8 +253,8 @@ class Routes:
         self._gossip = gossip
         self._told: tuple[Address, ...] = ()
         self._unlinked: dict[Address, tuple[Address, ...]] = {}
-        """For each peer, the validators that the peer has reported not being connected
-        to.
+        """Maps each peer to the validators that it cannot reach directly, according to
+        its latest report.
         """
         self._routes: dict[Address, tuple[Address, ...]] = {}
         self._alarm = context.alarm(self.tell)
@@ -271,8 +273,8 @@ class Routes:
         self.on_changed()
 
     def on_unlinked(self, peer: Address, message: Unlinked) -> None:
-        """Update the relay routes after a peer has reported which validators it is not
-        connected to.
+        """Update the relay routes after a peer has reported its missing connections to
+        validators.
         """
         self._unlinked[peer] = message.validators
         self._update()
@@ -324,8 +326,8 @@ class Routes:
             self._context.post(RoutesChanged(now_ms, tuple(routes.items())))
 
     def _upwards(self) -> dict[Address, Sequence[Address]]:
-        """Return a non-validator's routes for forwarding transactions: from each peer
-        that connected to this node, to all peers that this node dialled.
+        """Return the routes along which a non-validator forwards transactions. Each
+        inbound peer is mapped to all outbound peers.
         """
         peers = self._context.ports.network.peers()
         sources = [peer.address for peer in peers if not peer.inbound]

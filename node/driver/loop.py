@@ -170,12 +170,11 @@ class EngineLoop:
         return effects
 
     def _without_superseded(self, effects: list[Effect]) -> list[Effect]:
-        """Remove this node's unsent votes for any height at which a different block is
-        already final.
+        """Remove this node's unsent votes for blocks that can no longer become final.
 
-        This happens when block sync commits a block while the votes are waiting for a
-        disk write. The votes are then useless, and the body of the block that they
-        refer to may already have been deleted.
+        Block sync may commit a different block at the same height while the votes wait
+        for a disk write. The votes are then useless, and the body of the losing block
+        may already have been deleted.
         """
         superseded = [
             effect.height
@@ -205,13 +204,14 @@ class EngineLoop:
         if bans:
             self._context.foreign_signature_ms = self._context.now_ms
         if not ports.safety.load().can_sign:
-            # This node has no usable log of signed messages. It signs nothing anyway,
-            # and has nowhere to record the heights at which signing is forbidden.
+            # Skip recording the signing bans. They belong in the log of signed
+            # messages, and this node has no usable log. Without a log, the node signs
+            # nothing anyway.
             bans = []
         if not (records or bodies or bans):
             return
-        # Register these messages as signed before writing them to the log. Even a write
-        # that reports failure may have reached the disk.
+        # Update the in-memory list of signed messages before writing to the log on
+        # disk. A write can reach the disk even if it reports an error.
         self._on_records(records)
 
         def work() -> None:
@@ -261,10 +261,11 @@ class EngineLoop:
         return MessageReceived(context.now_ms, None, message)
 
     def _with_true_reference(self, draft: ProposalDraft) -> ProposalDraft:
-        """Return the PROPOSAL with the transaction hashes of the locally executed
-        block.
+        """Return the PROPOSAL with its transaction hashes taken from the locally
+        executed block.
 
-        A hash list that came from a peer's PROPOSAL is not signed, so it may be wrong.
+        When a block is proposed again, its hash list comes from a peer's earlier
+        PROPOSAL. No signature covers that list, so it may be wrong.
         """
         body = self._context.bodies.get(draft.payload.digest)
         if body is None or body.reference == draft.block:
@@ -311,8 +312,8 @@ class EngineLoop:
 
 
 def _height_of_vote(effect: Effect) -> int | None:
-    """Return the block height if `effect` is a step in logging or signing one of this
-    node's consensus messages. Otherwise return None.
+    """Return the block height of an action that stores, logs or signs this node's vote
+    or proposal. Return None for any other action.
     """
     match effect:
         case PersistBody(height=height):

@@ -74,9 +74,7 @@ class Measures:
         self.proposed_blocks: Counter[Address] = Counter()
         """The number of final blocks, by proposer."""
         self.missed_blocks: Counter[Address] = Counter()
-        """For each validator, the number of times that it was due to propose a block
-        but a later proposer's block became final instead.
-        """
+        """For each validator, how many times it missed its turn to propose a block."""
         self.round_s = Histogram()
         self.write_s = Histogram()
         """The durations of durable writes, including queueing and fsync."""
@@ -98,8 +96,8 @@ class Measures:
     def proposed(
         self, validators: ValidatorSet, parent_coinbase: Address, coinbase: Address
     ) -> None:
-        """Count a final block for its proposer, and count a missed turn for each
-        validator that was due to propose earlier at that height.
+        """Count a final block for its proposer. Also count a missed turn for each
+        validator that was ahead of that proposer in the rotation.
         """
         self.proposed_blocks[coinbase] += 1
         for validator in validators.skipped(parent_coinbase, coinbase):

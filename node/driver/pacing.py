@@ -29,9 +29,11 @@ RATE_WINDOW_MS = 200
 """Time window over which the transaction rate is measured."""
 LINGER_FROM = 1.5
 LINGER_FULLY_FROM = 2.5
-"""Blocks start to be delayed for batching when LINGER_FROM transactions arrive per
-LINGER_MS. The delay reaches the full LINGER_MS at LINGER_FULLY_FROM transactions. With
-these values, a single client that sends transactions back to back waits about 20 ms.
+"""Transaction rates that control batching, in transactions per LINGER_MS.
+
+Below LINGER_FROM, blocks are not delayed. The delay then grows with the rate, and
+reaches the full LINGER_MS at LINGER_FULLY_FROM. With these values, a single client that
+sends transactions back to back waits about 20 ms.
 """
 WAITING_PER_MS = 2
 """Under load, the next block is delayed by one millisecond for each WAITING_PER_MS
@@ -40,9 +42,9 @@ pending transactions.
 MAX_HOLD_MS = 300
 """Maximum delay of the next block while many transactions are pending."""
 TARGET_SHARE = 0.75
-"""The next block starts without further delay once the pending transactions would fill
-this share of the EIP-1559 gas target. The rest is left for transactions that arrive
-while the block is being started.
+"""Share of a block's EIP-1559 gas target at which batching ends. The next block starts
+as soon as the pending transactions would fill this share. The remaining gas is left for
+transactions that arrive in the meantime.
 """
 
 
@@ -158,8 +160,9 @@ class Pacing:
         return is_due
 
     def _is_negligible(self, wait_ms: int) -> bool:
-        """Return whether delaying the next block by `wait_ms` would have no effect,
-        because the minimum block interval delays it at least as long.
+        """Return whether a batching delay of `wait_ms` is too short to matter. It is if
+        the chain's minimum block interval already delays the next block at least as
+        long.
         """
         consensus = self._context.consensus
         return wait_ms + consensus.gathering_ms <= consensus.min_block_interval_ms

@@ -31,8 +31,8 @@ validators have been signing.
 
 @dataclass(frozen=True, slots=True)
 class LastSigned:
-    """The newest height at which a validator is known to have signed, and when this
-    node learned it.
+    """The block height of a validator's newest known signature, and the time at which
+    this node saw that signature.
     """
 
     height: int
@@ -44,8 +44,8 @@ class SigningReport:
     """The signing activity of the other validators."""
 
     last_signed: dict[Address, tuple[int, int]]
-    """For each validator, its newest signed height and the milliseconds since this node
-    saw that signature.
+    """Maps each validator to the block height of its newest signature and the
+    milliseconds since this node saw that signature.
     """
     silent: tuple[Address, ...]
     """The validators that have stopped signing (see `Participation.signs`)."""
@@ -63,8 +63,8 @@ class Participation:
         self._now_ms = now_ms
         self._last: dict[Address, LastSigned] = {}
         self._disconnected_at: dict[Address, int] = {}
-        """For each disconnected validator, the block height that consensus was working
-        on when the validator disconnected.
+        """Maps each disconnected validator to the height of the block that was being
+        decided when it disconnected.
         """
 
     def note_seals(
@@ -129,15 +129,19 @@ class Participation:
         self._disconnected_at.pop(peer, None)
 
     def on_disconnected(self, peer: Address, head: FinalBlock) -> None:
-        """Record that a validator disconnected. It is reported as not signing until it
-        signs at a height above the one that is now in progress.
+        """Record that a validator disconnected.
+
+        While disconnected, the validator is reported as not signing until this node
+        sees its signature for a later block than the one now being decided.
         """
         if peer in self._last:
             self._disconnected_at[peer] = head.header.number + 1
 
     def signs(self, validator: Address, head: FinalBlock, is_connected: bool) -> bool:
-        """Return whether a validator is taking part in consensus. It is not if it has
-        signed nothing for too long, or nothing since it disconnected.
+        """Return whether a validator is taking part in consensus.
+
+        Return False if the validator has signed nothing for too long, or has signed
+        nothing since it disconnected.
         """
         last = self._last.get(validator)
         if last is None:

@@ -60,12 +60,12 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_SERVING = 2
 BYTES_PER_S = 16_000_000
 LEAST_BLOCK_BYTES = 16_000
-"""Minimum number of bytes that each served block counts toward a peer's rate limit. For
-small blocks, the cost of reading them exceeds the cost of sending them.
+"""Minimum size that is charged to a peer's rate limit for each block sent to that peer.
+A small block is cheap to send, but it must still be read from disk.
 """
 BURST_BYTES = BYTES_PER_S // 2
-"""Number of bytes of blocks that can be sent to a previously idle peer before the rate
-limit delays responses.
+"""Burst allowance of the per-peer rate limit on sending blocks. An idle peer can
+download this number of bytes without delay.
 """
 PART_BLOCKS = 16
 PART_BYTES = PART_BLOCKS * LEAST_BLOCK_BYTES
@@ -166,8 +166,9 @@ class BlockServer:
         size = 0
         while height < end:
             if found:
-                # Multiply the pause by the peer's number of concurrent requests, so
-                # that more requests do not raise its total read rate.
+                # Pause between disk reads. The pause grows with the peer's number of
+                # concurrent requests, so a peer cannot get more reads by sending more
+                # requests.
                 ranges = self._reading[peer]
                 await asyncio.sleep(ranges * BETWEEN_PARTS_MS / 1000)
             part = store.blocks(height, min(PART_BLOCKS, end - height), PART_BYTES)
@@ -200,8 +201,8 @@ def _size(answer: Blocks | BlockByDigest) -> int:
 
 
 STATUS_INTERVALS = 5
-"""A peer's last status message counts as evidence that this node is up to date for this
-number of status intervals.
+"""Maximum age of a peer's status message, in status intervals. Older messages are
+ignored when this node checks whether it has the network's newest block.
 """
 OVERDUE_PERIODS = 3
 """If this node's newest block is older than this number of empty block periods, the
@@ -234,14 +235,14 @@ class SyncRunner:
         """Return whether this node has evidence that it holds the network's newest
         block.
 
-        It is enough if a quorum of validators reports no newer block. With fewer
-        connections, three conditions must all hold:
+        It is enough if a quorum of validators reports no newer block. Without such a
+        quorum, three conditions must all hold:
 
         - This node's newest block has a recent timestamp.
         - At least one peer reports no newer block.
-        - This node has received a block since it started, which shows that its peers
-          are not stale. This is not required of a non-validator whose peer is a
-          validator.
+        - This node has received a block since it started, so its peers are not stale. A
+          non-validator is exempt from this condition if a validator reports no newer
+          block.
         """
         context, validators = self._context, self._context.head.validators
         # Allow peers to be one block ahead while the chain is growing, because some
@@ -361,9 +362,9 @@ class Peers:
         on_confirmed: Callable[[], None],
         refuse: Callable[[Exception], None],
     ) -> None:
-        """`on_confirmed` is called once enough peers have reported which messages this
-        validator's key signed earlier. `refuse` is a callback that stops the node with
-        an error.
+        """`on_confirmed` is called once enough peers have answered the startup check of
+        this validator's log of signed messages. `refuse` is a callback that stops the
+        node with an error.
         """
         self.context = context
         self.spreading = spreading
@@ -399,8 +400,8 @@ class Peers:
         }
 
     def start(self) -> None:
-        """Announce this node to its peers, and ask them which messages this node's key
-        signed earlier.
+        """Announce this node to its peers. Also start checking this node's log of
+        signed messages against the signatures that the peers have seen.
         """
         self.own.start()
         self.lost_logs.start()

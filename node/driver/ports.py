@@ -130,8 +130,10 @@ class BlockStore(Protocol):
 
     @property
     def identity(self) -> bytes:
-        """Return this store's 16-byte id. The node's log of signed messages holds the
-        same id, which shows that the two belong together.
+        """Return this store's 16-byte id.
+
+        The id is also written into the node's log of signed messages. Matching ids show
+        that the store and the log belong together.
         """
         ...
 
@@ -183,8 +185,10 @@ class BlockStore(Protocol):
         ...
 
     def flush(self) -> None:
-        """Write the index entries that `stage` added to disk. A crash may lose them;
-        `indexed_height` then shows how far the index reaches.
+        """Write the in-memory transaction index entries (see `stage`) to disk.
+
+        A crash may lose these entries. After a restart, `indexed_height` returns the
+        last height whose entries survived.
         """
         ...
 
@@ -238,8 +242,10 @@ class SafetyLog(Protocol):
     def append(self, records: Sequence[SafetyRecord]) -> None: ...
 
     def forbid(self, height: int) -> None:
-        """Durably forbid signing at or below this height. This is used when the log
-        turns out to be missing messages that this validator signed.
+        """Record on disk that this validator must not sign at or below `height`.
+
+        The node calls this method when it finds one of its own signatures missing from
+        the log.
         """
         ...
 

@@ -42,14 +42,16 @@ from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import MINIMUM_GAS, Dropped, DropReason, Selection
 
 ADMISSION_S, ADMITTED_PER_WAIT = 0.005, 16
-"""Even a busy machine adds ADMITTED_PER_WAIT transactions to the pool in ADMISSION_S
-seconds. These values estimate how long to wait for the queue of incoming transactions
-to drain before asking peers for a proposed block's missing transactions.
+"""An estimate of the pool's speed: even a busy machine adds ADMITTED_PER_WAIT
+transactions in ADMISSION_S seconds.
+
+A proposed block's missing transactions may still be queued for the pool. The node uses
+this estimate to wait for that queue before asking peers.
 """
 MAX_ADMISSION_WAITS = 20
 ROUNDS_BEFORE_WHOLE = 2
-"""After waiting this number of request timeouts for a block's missing transactions, the
-node also requests the whole block.
+"""Number of request timeouts to wait for a block's missing transactions. After that
+time, the node also requests the whole block.
 """
 
 MAX_ANSWER_MS = 3_000
@@ -166,8 +168,8 @@ class BodyFetcher:
         self._finish(done)
 
     def on_admitted(self, transactions: dict[Hash32, bytes]) -> None:
-        """Pass transactions that just entered the pool to the pending block fetches
-        that are missing them.
+        """Handle transactions that just entered the pool. Blocks that are being fetched
+        may be waiting for them.
         """
         if self._wanted:
             self._hold(transactions)
@@ -268,16 +270,17 @@ def drop_refused(pool: TxPool, error: TxError) -> list[Dropped]:
 
 
 def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> int:
-    """Return how much gas the next block may use, given its candidate transactions in
-    `waiting`.
+    """Return how much gas the next block may use. `waiting` holds the candidate
+    transactions.
 
-    A block above its gas target raises the base fee (EIP-1559). The remaining
-    transactions might not be able to pay the higher fee, and would then have to wait
-    for an empty block to lower it again. So the block may exceed the target in only two
-    cases:
+    A block above its gas target raises the base fee (EIP-1559). Transactions that
+    cannot pay the higher fee would then be stuck until an empty block lowers it again.
+    So if any candidate could not pay the higher fee, the result is the largest of these
+    amounts, up to `gas_limit`:
 
-    - to include transactions that could also pay the higher fee;
-    - to fit the first transaction's gas limit plus half of the target.
+    - the gas target;
+    - the total gas limit of the candidates that could pay the higher fee;
+    - the first candidate's gas limit plus half of the target.
     """
     step = max(1, base_fee // BASE_FEE_CHANGE_DENOMINATOR) if base_fee else 0
     able = [info.gas_limit for info in waiting if info.max_fee >= base_fee + step]
@@ -338,12 +341,12 @@ class Proposals:
     def _select(
         self, effect: BuildBlock, env: BlockEnv
     ) -> tuple[Selection, BuildLimits]:
-        """Choose the candidate transactions for a new block, and its gas, size and time
-        limits.
+        """Choose the candidate transactions for a new block, and the block's gas, size
+        and time limits.
 
-        `effect.halvings` lowers the gas that the block may use. A transaction whose own
-        gas limit exceeds the lowered amount is still tried, because it may use much
-        less. After MAX_HALVINGS halvings, such transactions are left out.
+        The block's gas budget is halved `effect.halvings` times. A transaction with a
+        gas limit above that budget is still tried, because it may use much less gas.
+        Such transactions are left out only after MAX_HALVINGS halvings.
         """
         pool, limits = self._context.pool, self._limits(effect)
         gas = env.gas_limit if effect.halvings < MAX_HALVINGS else limits.gas
@@ -364,11 +367,11 @@ class Proposals:
         built: BuiltBlock,
     ) -> BuiltBlock:
         """Build the block again with a longer time limit if a transaction ran out of
-        time. The rebuilt block ends with that transaction.
+        time.
 
-        The normal time limit only decides when to stop adding transactions. A
-        transaction is dropped as too slow only if it also exceeds the longer limit,
-        which is the time that validators allow for executing a whole block.
+        The rebuilt block ends with the slow transaction. The longer limit is the time
+        that validators allow for executing a whole block. A transaction is dropped as
+        too slow only if it exceeds the longer limit too.
         """
         slow = [
             at for at, error in built.refused if error.kind is ErrorKind.UNBUILDABLE
@@ -467,8 +470,9 @@ class Proposals:
         if verdict := self._known_verdict(effect):
             self._context.post(verdict)
         elif digest in self._checking:
-            # The block is already being validated, and only one result will be sent. If
-            # a quorum has meanwhile committed the block, that result must say so.
+            # This block is already being validated, so do not start again. If the new
+            # request says that a quorum has committed the block, keep that request, so
+            # that the validation result carries its `certified` flag.
             if effect.certified:
                 self._checking[digest] = effect
         else:

@@ -2,14 +2,13 @@
 or duplicated copy.
 
 Every node keeps the newest messages of each validator. At startup, a validator asks its
-peers for the messages that it signed itself. It joins consensus only once it and the
-peers that answered form a quorum, and it then repeats the request periodically. If it
-has too few connections, its peers ask further validators on its behalf
-(`SignatureCollector`).
+peers for the messages signed with its key. It joins consensus once a quorum has
+answered, counting itself, and then repeats the request periodically. If the validator
+has too few connections, the peers forward the request (`SignatureCollector`).
 
-A message that is missing from the log was signed by a copy of the node, or before an
-older log was restored. The validator is then durably forbidden to sign, up to and
-including the height after that of the newest such message.
+A returned message may be missing from the log. Then either a copy of the node signed
+the message, or an old log was restored. If the newest missing message has height H, the
+validator is durably forbidden to sign up to and including height H + 1.
 """
 
 import asyncio
@@ -42,13 +41,15 @@ from chandlery.node.primitives.types import Address, Hash32
 MAX_OBSERVED_VALIDATORS = 128
 KEPT_HEIGHTS = 16
 COLLECT_EVERY_MS = 1_000
-"""Interval at which a starting validator asks its peers to query other validators for
-its earlier signatures. It does so until a quorum has answered.
+"""Retry interval of a startup request (CollectSignatures) in which a validator asks the
+network for its own earlier signatures. The request is repeated until a quorum has
+answered.
 """
 MAX_FOUND = 64
-"""Maximum size of the cache of this node's own messages that peers returned and that
-passed the check against the local log. Every peer returns the same messages, so the
-cache avoids verifying them again.
+"""Maximum size of the cache of already checked messages.
+
+This node checks its log of signed messages against the copies that its peers hold.
+Every peer returns the same messages, so the cache avoids verifying each one repeatedly.
 """
 
 LONG = (ProposalMessage, RoundChangeMessage)
@@ -91,8 +92,10 @@ class ObservedSignatures:
 
 
 class OwnSignatures:
-    """Asks peers which messages were signed with this node's key, and forbids signing
-    if any of them is missing from the node's own log of signed messages.
+    """Checks that this node's log of signed messages is complete.
+
+    It asks the peers for messages that carry this node's signature. If one of those
+    messages is missing from the log, it forbids signing.
     """
 
     def __init__(
@@ -101,8 +104,9 @@ class OwnSignatures:
         on_enough: Callable[[], None],
         collect: Callable[[], Awaitable[CollectedSignatures]] | None = None,
     ) -> None:
-        """`on_enough` is called once a quorum has answered. `collect` queries, through
-        this node's peers, the validators that are not directly connected to this node.
+        """`on_enough` is called once a quorum of validators has answered. `collect`
+        sends a request that peers forward, to reach validators with no direct
+        connection to this node.
         """
         self._context = context
         self._on_enough = on_enough
@@ -118,8 +122,8 @@ class OwnSignatures:
 
     @property
     def is_confirmed(self) -> bool:
-        """Return whether enough validators have reported this node's earlier signatures
-        to form a quorum together with this node. Always True for a non-validator.
+        """Return whether a quorum of validators, counting this node, has answered the
+        request for this node's earlier signatures. Always True for a non-validator.
         """
         validators = self._context.head.validators
         own = self._context.ports.signer.address
@@ -129,8 +133,8 @@ class OwnSignatures:
         return answered + 1 >= validators.quorum
 
     def start(self) -> None:
-        """Load the local log of signed messages, and ask all peers which messages
-        signed by this node they have seen.
+        """Load the local log of signed messages, and ask all peers for the messages
+        that carry this node's signature.
         """
         state = self._context.ports.safety.load()
         self._sign_above = state.sign_above
@@ -150,7 +154,7 @@ class OwnSignatures:
                 del self._known[first]
 
     def on_connected(self, peer: Address) -> None:
-        """Ask a newly connected peer which messages signed by this node it has seen."""
+        """Ask a newly connected peer for messages signed with this node's key."""
         if self._context.ports.safety.load().can_sign:
             self._ask(peer)
 
@@ -159,8 +163,8 @@ class OwnSignatures:
         self._asked.pop(peer, None)
 
     def on_signatures(self, peer: Address, answer: Signatures) -> None:
-        """Compare the messages that a peer returned, which were signed with this node's
-        key, with the local log of signed messages.
+        """Handle a peer's response to the request for this node's earlier signatures.
+        Check that each returned message is in the local log of signed messages.
         """
         if self._asked.get(peer) != answer.request_id:
             # The response was not requested, or a newer request has replaced it.
@@ -289,28 +293,30 @@ def _digest_of(message: Message) -> Hash32 | None:
 
 
 WAIT_MS = 4_000
-"""Time budget for collecting this node's earlier signatures through its peers. Requests
-to direct peers get half of the budget, and each further hop halves it again.
+"""Time limit for collecting this node's earlier signatures from the network.
+
+The request is forwarded from peer to peer. Direct peers get half of this time to
+answer, and each further hop halves the time again.
 """
 MIN_WAIT_MS = 50
-"""A request to collect signatures is not forwarded to further peers if they would have
-less than this time to answer.
+"""Minimum time that a peer must be given to answer a CollectSignatures request. With
+less time left, the request is not forwarded.
 """
 
 
 class SignatureCollector:
-    """Collects a validator's earlier signatures from validators that are not directly
-    connected to it.
+    """Forwards a validator's request for its own earlier signatures through the
+    network.
 
-    A starting validator needs answers from a quorum (`OwnSignatures`), but may have
-    fewer connections than that. So each peer that it asks also asks those of its own
-    peers that were not asked yet, and answers for all of them. Each hop waits half as
-    long as the previous one. An unresponsive node therefore does not make the earlier
-    hops time out.
+    A starting validator needs answers from a quorum (`OwnSignatures`), but may be
+    connected to fewer validators than that. So each receiver forwards the request to
+    the validators that have not been asked yet, and returns their answers with its own.
+    Each hop waits half as long as the previous one, so an unresponsive node does not
+    make the earlier hops time out.
 
-    The answers are not signed, so a Byzantine peer could invent some. That does harm
-    only if the asking validator's own log is also incomplete, so it takes two faulty
-    validators.
+    The answers are not signed, so a Byzantine peer could invent some. Invented answers
+    do harm only if the starting validator's log of signed messages is also incomplete.
+    Harm therefore requires two faulty validators.
     """
 
     def __init__(self, context: Context, observed: ObservedSignatures) -> None:
@@ -342,9 +348,9 @@ class SignatureCollector:
     async def _collect(
         self, validator: Address, asked: tuple[Address, ...], wait_ms: int
     ) -> list[Address]:
-        """Request the latest messages signed by `validator` from each connected
-        validator that is not in `asked`, and store them. Return the validators that
-        answered.
+        """Ask the connected validators for the latest messages signed by `validator`,
+        and store those messages. Skip the validators in `asked`. Return the validators
+        that answered.
         """
         network, validators = self._context.ports.network, self._context.head.validators
         connected = [peer.address for peer in network.peers()]
@@ -401,9 +407,10 @@ class SignatureCollector:
 
 
 EXIT_DELAY_INTERVALS = 2
-"""Number of status message intervals to wait before this node stops because too many
-validators have lost their logs of signed messages. The delay lets the other validators
-learn that this node has lost its log too.
+"""Delay before this node exits, in status message intervals.
+
+The node exits when too many validators, including itself, have lost their logs of
+signed messages. The delay gives the node time to report its own loss to the others.
 """
 
 
@@ -434,8 +441,11 @@ class LostLogs:
         self._is_waiting = False
 
     def start(self) -> None:
-        """Run the check at startup, before any peer has reported. With fewer than four
-        validators, this node's own lost log is already one too many.
+        """Check at startup whether too many validators have lost their logs of signed
+        messages.
+
+        No peer has reported yet. But a network of fewer than four validators tolerates
+        no loss, so this node's own lost log is enough.
         """
         self._look()
 

@@ -31,15 +31,15 @@ if TYPE_CHECKING:
     from chandlery.node.driver.proposals import BodyFetcher
 
 AFTER_COMMIT_MS = 1_000
-"""Maximum delay between committing a block and sending validators a status message
-about it. The message is delayed in the hope of sending it together with the next vote.
+"""Maximum delay between committing a block and announcing it to the validators in a
+status message. Waiting often lets the status message travel together with this node's
+next vote.
 """
 STATUS_MIN_INTERVAL_MS = 250
 """Minimum interval between status messages that are sent together with votes."""
 OVERDUE_MS = 10_000
-"""A transaction from this node's own clients is sent to peers again once it has been
-pending for this long, and then repeatedly at this interval. The peers may have refused
-or dropped it the first time.
+"""Interval at which still pending transactions from this node's own clients are sent to
+the peers again. The peers may have refused or dropped them the first time.
 """
 
 
@@ -93,8 +93,10 @@ class GossipRunner:
             self._announce_at(soon_ms)
 
     def on_vote(self) -> None:
-        """Send this node's status message together with an outgoing vote, if a new
-        block has not been announced yet and the last status is old enough.
+        """Announce a newly committed block together with an outgoing vote.
+
+        Do nothing if the block was already announced, or if the last status message was
+        sent too recently.
         """
         if self._has_news and self._context.now_ms >= self._news_from_ms:
             self.announce()
@@ -125,9 +127,9 @@ class GossipRunner:
             self._set_alarm()
         elif now_ms >= self._overdue_at_ms:
             self._overdue_at_ms = now_ms + OVERDUE_MS
-            # A non-validator with inbound peers may be their only path to the
-            # validators. So it resends their transactions too, and not only those of
-            # its own clients.
+            # Normally a node resends only its own clients' transactions. A
+            # non-validator with inbound peers resends all overdue transactions, because
+            # those peers may have no other path to the validators.
             is_relay = bool(self.gossip.routes) and not context.is_validator
             since_ms, base_fee = now_ms - OVERDUE_MS, context.next_base_fee
             self.send_again(context.pool.overdue(since_ms, base_fee, not is_relay))
@@ -232,8 +234,8 @@ class TransactionIntake:
         self._waiting: deque[_Waiting] = deque()
         self._admitting: list[_Waiting] = []
         self._count = self._bytes = 0
-        # A pair of (block height, number of client transactions submitted while the
-        # pool was full and the chain was at that height).
+        # Counts the client transactions that were submitted to a full pool since the
+        # last block, as (block height, count).
         self._looked_at = (-1, 0)
         self._is_running = False
 
@@ -384,11 +386,12 @@ class TransactionIntake:
                 waiting.answer.set_result(own)
 
     def _capped(self, info: TxInfo | TxError, cap: int | None) -> TxInfo | TxError:
-        """Return a GAS_CAP error if the transaction's gas limit exceeds `cap`;
-        otherwise return `info` unchanged.
+        """Return a GAS_CAP error if the transaction's gas limit exceeds `cap`.
+        Otherwise return `info` unchanged.
 
-        A transaction that the pool will refuse anyway (as a duplicate, or as above the
-        pool's own gas limit) is passed on, so that the client gets that error instead.
+        There are two exceptions: a duplicate, and a transaction above the pool's own
+        gas limit. Both are returned unchanged, so that the client gets the pool's more
+        specific error.
         """
         if cap is None or isinstance(info, TxError) or info.gas_limit <= cap:
             return info
@@ -451,8 +454,9 @@ def answers_of(
 ) -> list[Answer]:
     """Return a hash or an error for each transaction in a batch.
 
-    `infos` holds the result of sender recovery for every transaction. `admissions`
-    holds the pool's decisions, only for the transactions whose sender was recovered.
+    `infos` has one entry per transaction: the decoded transaction, or an error.
+    `admissions` has the pool's decision for each decoded transaction, in the same
+    order.
     """
     said = iter(admissions)
     answers: list[Answer] = []
