@@ -106,15 +106,15 @@ class SyncLimits:
     """The timeouts of block sync, in milliseconds."""
 
     grace_ms: int = 300
-    """Time for which a peer may be ahead of this node before this node requests the
-    missing blocks. A short lead is normal, because nodes never commit a block at
-    exactly the same moment.
+    """Delay between learning that a peer has newer blocks and requesting those blocks.
+    A peer is often briefly ahead, because nodes never commit a block at exactly the
+    same moment.
     """
     timeout_ms: int = 3_000
     """Timeout of a block request."""
     backoff_ms: int = 1_000
-    """Time for which a peer is not asked for blocks after it has failed a request. The
-    time doubles with each further failure.
+    """Delay before a peer is asked for blocks again after a failed request. The delay
+    doubles with each further failure.
     """
 
 
@@ -219,16 +219,17 @@ class CatchUp:
             waits += [
                 peer.rests_until_ms for peer in self._peers.values() if not peer.request
             ]
-        # Drop the grace period and backoff deadlines that have passed, because the last
-        # event already acted on them. Request deadlines are kept even if they have
-        # passed, because only `on_tick` handles them.
+        # Ignore grace periods and backoffs that have already ended, because they need
+        # no further action. Overdue requests still count, because `on_tick` must run to
+        # time them out.
         waits = [wait for wait in waits if wait > self._now_ms]
         return min([*requests, *waits], default=None)
 
     def concerns(self, peer: Address, height: int) -> bool:
         """Return whether a peer's reported `height` needs to be passed to `on_status`.
-        That is the case if the peer is new, or if its new or previous height is above
-        this node's.
+
+        Return True for an unknown peer. For a known peer, return True if the peer is
+        ahead of this node now or was ahead in its previous report.
         """
         known = self._peers.get(peer)
         return known is None or max(height, known.height) > self.head.number

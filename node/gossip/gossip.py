@@ -4,21 +4,23 @@ The protocol is designed for a full mesh of validators:
 
 1. Push. Transactions from local clients are batched for a few milliseconds and sent to
    all connected peers.
-2. No echo. A transaction from a peer is not relayed immediately, because its origin
-   pushes it to everyone. The exception is peers without a link to the origin
-   (`routes`).
-3. Repair. A peer's transaction that is still pending after `relay_after_ms` is sent to
-   the peers that are not known to have it. A new peer gets the oldest pending
-   transactions. A peer at the same height whose pool stays much smaller gets the recent
-   ones again, since it may have refused them while it was behind. Repair is
-   rate-limited per peer. Relaying stops while the pool exceeds `busy_count`, because
-   transactions then wait due to load and were not lost.
+2. No echo. A transaction from a peer is not relayed immediately, because that peer
+   pushes it to everyone. It is forwarded at once only to nodes that have no connection
+   to that peer (`routes`).
+3. Repair. Transactions are sent to peers that may have missed them, at a limited rate
+   per peer. There are three cases:
+   - A transaction from a peer is still pending after `relay_after_ms`. It is relayed
+     to the peers that are not known to have it. Relaying stops while the pool exceeds
+     `busy_count`, because load then explains the delay.
+   - A peer has just connected. It gets the oldest pending transactions.
+   - A peer is at the same height, but its pool stays much smaller. It gets the recent
+     transactions again, because it may have refused them while it was behind.
 4. Request. A proposal lists transactions by hash. Missing ones are requested from the
    proposer, then from other peers (`Fetcher`).
 
 A node does not request a transaction that its pool refused or dropped. Instead, the
-node that accepted it from a client offers it again periodically (`send_again`), which
-matters because a follower cannot propose it.
+node that accepted the transaction from a client resends it periodically (`send_again`).
+That node may be a non-validator, which cannot put the transaction into a block itself.
 
 This module does no I/O. The driver passes in events and the time, and sends the
 returned messages.
@@ -46,8 +48,8 @@ MAX_WANTS = 16
 """Maximum number of blocks whose missing transactions are requested concurrently."""
 
 MAX_RELAY_PENDING = 32_768
-"""Maximum number of transactions from peers that are queued to be relayed to other
-peers. Beyond it, the oldest are dropped from the queue.
+"""Maximum length of the queue of peers' transactions that are waiting to be relayed.
+When the queue is full, the oldest entries are dropped.
 """
 
 MAX_BACKLOG = 4_096
@@ -59,8 +61,8 @@ late response to a remembered request is still accepted.
 """
 
 REPAIR_STEP = 16
-"""When sending a peer the transactions that it has missed, the byte limit is checked
-once per this number of transactions.
+"""Number of transactions between two checks of the byte limit (`repair_bytes`) while
+missed transactions are resent to a peer.
 """
 
 
@@ -73,17 +75,18 @@ class GossipLimits:
     so that it can be sent to peers in a batch with others.
     """
     flush_count: int = 256
-    """Number of unsent transactions from this node's own clients at which the batch is
-    sent to peers without further waiting.
+    """Batch size for transactions from this node's own clients. A full batch is sent to
+    the peers immediately.
     """
     relay_after_ms: int = 2_000
     """Time after which a transaction received from a peer is relayed to other peers, if
     it is still pending.
     """
     busy_count: int = 2_048
-    """Pool size above which transactions received from peers are not relayed. In a pool
-    that large, transactions are pending because of load, not because a peer missed
-    them.
+    """Pool size above which this node stops relaying its peers' transactions.
+
+    Relaying helps when a transaction is stuck because some validator never received it.
+    A pool this large means that transactions are waiting because of load instead.
     """
     repair_interval_ms: int = 250
     repair_count: int = 256
@@ -95,8 +98,9 @@ class GossipLimits:
     `repair_interval_ms`. The limit may be exceeded by up to REPAIR_STEP transactions.
     """
     refill_after_ms: int = 5_000
-    """Time for which a peer's pool must stay less than half the size of this node's
-    before recent transactions are sent to that peer again.
+    """Delay before recent transactions are resent to a peer that seems to have lost
+    them. Throughout the delay, the peer's pool must stay less than half the size of
+    this node's pool.
     """
     seen_count: int = 32_768
     seen_bytes: int = 16_000_000
@@ -244,8 +248,8 @@ class Gossip:
         """
         self._repair_at_ms = 0
         self.routes: Mapping[Address, Sequence[Address]] = {}
-        """Maps each peer to the other peers that can receive its transactions only
-        through this node.
+        """Relay routes for transactions. Each key is a peer, and its value lists the
+        peers that depend on this node for that peer's transactions.
         """
 
     def on_connected(self, peer: Address, at_ms: int) -> None:
@@ -256,9 +260,10 @@ class Gossip:
         while used & bit:
             bit <<= 1
         entry = _Peer(bit)
-        # The new peer's bit in the `Seen` masks may have belonged to an earlier peer,
-        # so clear that bit. Clear it only for pending transactions: scanning the whole
-        # cache on every new connection would delay block production.
+        # The `Seen` cache has one bit per peer to record who has each transaction. The
+        # new peer may inherit its bit from a disconnected peer, so clear that bit.
+        # Clear it only for pending transactions, because scanning the whole cache would
+        # delay block production.
         waiting = self._pool.oldest(len(self._pool))
         self._seen.clear([raw for _, raw in waiting], bit)
         entry.backlog.extend(h for h, _ in waiting[:MAX_BACKLOG])
@@ -304,11 +309,13 @@ class Gossip:
             self.relay_count -= len(self._relay.popleft()[1])
 
     def on_status(self, peer: Address, theirs: Status, height: int, at_ms: int) -> bool:
-        """Handle a peer's status message, and return whether transactions were queued
-        for that peer.
+        """Handle a peer's status message. Return whether transactions were queued for
+        that peer.
 
-        Recent transactions are queued again if the peer is within one block of `height`
-        and its pool has stayed less than half the size of this node's pool.
+        Recent transactions are queued again if the peer seems to have lost them. Two
+        conditions must hold for `refill_after_ms`: the peer is within one block of this
+        node's `height`, and the peer's pool is less than half the size of this node's
+        pool.
         """
         entry = self._peers.get(peer)
         if entry is None:
@@ -345,9 +352,10 @@ class Gossip:
             entry.backlog.extend(overdue)
 
     def hurry(self) -> None:
-        """Make the next `tick` send the unsent transactions of this node's own clients
-        without waiting for a full batch. This is called when a block is about to be
-        proposed.
+        """Make the next `tick` send the current batch of local clients' transactions,
+        even if the batch is not full.
+
+        The node calls this method just before a block is proposed.
         """
         self._fresh_since_ms = -self._limits.flush_ms
 
@@ -417,9 +425,9 @@ class Gossip:
         while self._relay:
             due_ms, hashes = self._relay[0]
             raws = self._pool.get_many(hashes)
-            # Stop at the first batch that is not due yet. A batch whose transactions
-            # have all left the pool is discarded now instead, so that no timer has to
-            # fire for it later.
+            # Stop at the first batch that is not due yet. As an exception, discard a
+            # batch early if all its transactions have left the pool. That saves a timer
+            # wakeup later.
             if due_ms > at_ms and any(raws):
                 return
             self._relay.popleft()

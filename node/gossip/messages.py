@@ -76,8 +76,8 @@ MAX_BLOCKS_PER_ANSWER = 128
 MAX_ANSWER_BYTES = 4_000_000
 MAX_OBSERVED_SIGNATURES = 16
 MAX_BARE_BYTES = 2_000
-"""Maximum size of a signed consensus message from which the transaction hashes and the
-embedded ROUND_CHANGEs and PREPAREs have been removed.
+"""Maximum size of a stripped consensus message. A stripped message keeps its signature,
+but has no transaction hashes and no embedded ROUND_CHANGEs or PREPAREs.
 """
 MAX_WAIT_MS = 10_000
 """Maximum value of `CollectSignatures.wait_ms`."""
@@ -130,8 +130,10 @@ class BlockByDigest:
 
 @dataclass(frozen=True, slots=True)
 class GetSignatures:
-    """A request for the newest consensus messages signed by `validator` that the
-    receiver has seen. A validator sends it to learn what its own key has signed.
+    """A request for the newest consensus messages signed by `validator`.
+
+    A validator sends this request with its own address, to learn what has been signed
+    with its key.
     """
 
     request_id: int
@@ -140,8 +142,8 @@ class GetSignatures:
 
 @dataclass(frozen=True, slots=True)
 class Signatures:
-    """The response to GetSignatures. It holds the requested validator's encoded
-    consensus messages from the newest height at which the sender saw any.
+    """The response to GetSignatures. It holds the requested validator's newest known
+    consensus messages, encoded. All of them have the same height.
     """
 
     request_id: int
@@ -165,8 +167,8 @@ class CollectSignatures:
 class CollectedSignatures:
     """The response to CollectSignatures.
 
-    `witnesses` lists the validators that answered. `messages` holds the newest messages
-    signed by the requested validator that any of them has seen.
+    `witnesses` lists the validators that answered. `messages` combines their answers,
+    and holds the newest messages signed by the requested validator.
     """
 
     request_id: int

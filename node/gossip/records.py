@@ -197,19 +197,20 @@ Key = tuple[Address, RecordKind]
 
 
 class AddressBook:
-    """The newest address record of each node, and the schedule for forwarding them.
+    """Stores each node's newest signed record of its network addresses, and schedules
+    new records for forwarding to peers.
 
-        book.restore(records)               # loads the records of the last run
-        book.is_news(record, wall_ms)       # says whether to check the signature
-        book.note(record, source, now_ms)   # stores a record and schedules it
-        book.due(now_ms)                    # returns the records to forward
+    At startup, `restore` loads the saved records. When a record arrives, call
+    `is_news` first, then verify the signature, and then store the record with `note`.
+    `due` returns the records that should be forwarded now. Arguments named `wall_ms`
+    are Unix times, and those named `now_ms` are monotonic times.
 
-    `wall_ms` is Unix time, like the timestamps in records; `now_ms` is monotonic.
+    Records of validators and validator candidates are kept indefinitely, because such
+    nodes may return after months. Records of other nodes are kept for a day. At most
+    MAX_OTHERS of those are stored, and further ones are refused.
 
-    Records of validators and validator candidates are kept indefinitely, since such
-    nodes may return after months. Records of other nodes are kept for a day, up to
-    MAX_OTHERS of them; at that limit, records of further nodes are refused. Each
-    record is forwarded once, and one node's updates at most once per AGAIN_MS.
+    Each record is forwarded once. Updates from the same node are forwarded at most
+    once per AGAIN_MS.
     """
 
     def __init__(self) -> None:
@@ -252,8 +253,11 @@ class AddressBook:
         return sorted(fresh, key=lambda r: (not self.is_member(r.address), -r.at_ms))
 
     def is_news(self, record: NodeRecord, wall_ms: int) -> bool:
-        """Return whether an address record should be stored. It must be newer than the
-        stored record of the same node and kind, or there must be room for a new entry.
+        """Return whether an address record should be stored.
+
+        A record that is expired or dated too far in the future is refused. An update
+        must be newer than the record that it replaces. A node's first record needs room
+        in the table, unless the node is a validator or candidate.
         """
         key, latest_ms = (record.address, record.kind), wall_ms + MAX_AHEAD_MS
         known = self._records.get(key)
@@ -304,9 +308,10 @@ class AddressBook:
         return is_old and not self.is_member(record.address)
 
     def _has_room(self, wall_ms: int) -> bool:
-        """Return whether there is room for one more record of a node that is neither a
-        validator nor a candidate. If the table is full, expired records are deleted
-        first.
+        """Return whether the table has room for another address record. The limit does
+        not count records of validators and candidates.
+
+        If the table is full, expired records are deleted first.
         """
         others = [key for key in self._records if not self.is_member(key[0])]
         if len(others) < MAX_OTHERS:
