@@ -44,9 +44,10 @@ _KNOWN = Admission(Refusal.ALREADY_KNOWN)
 _NO_ACCOUNT = (0, 0)
 
 RECENT_MS = 60_000
-"""Maximum age of the transactions that are sent again to a peer whose pool is much
-smaller than this node's. Without an age limit, nodes would keep re-adding each other's
-expired transactions, and those would never disappear.
+"""Maximum age of a transaction that is resent to a peer to refill that peer's pool.
+
+Without an age limit, old transactions would never expire. Each node that dropped one
+would get it back from another node.
 """
 
 
@@ -80,8 +81,8 @@ class TxPool:
         self._local: dict[Hash32, Entry] = {}
         """The transactions that this node's own clients submitted, oldest first."""
         self._quarantined: dict[Hash32, tuple[str, int]] = {}
-        """Transactions that are refused from peers because executing them failed. Maps
-        each hash to the reason and the time at which the refusal ends.
+        """Transactions that failed in the executor. The pool temporarily refuses them
+        from peers. Maps each hash to the reason and the time at which the refusal ends.
         """
         self.drops = RecentDrops()
         """The reasons why recent transactions left this pool without being included."""
@@ -89,9 +90,9 @@ class TxPool:
         self._gapped = 0
         self._seq = 0
         self._expired_at_ms = 0
-        # The eviction priority of the pool's most evictable transaction. It is cached
-        # after a search found nothing to evict, so that the search is not repeated
-        # before the next block.
+        # The lowest eviction priority in the pool, cached after a search found nothing
+        # to evict. The cached value lets the full pool refuse further transactions
+        # without searching again. It is reset at the next block.
         self._staying: Rank | None = None
 
     def __len__(self) -> int:
@@ -125,10 +126,13 @@ class TxPool:
         """Add transactions to the pool, and return whether each one was accepted, in
         order.
 
-        `accounts` gives each sender's (nonce, balance) at the newest block; a missing
-        sender counts as an empty account. `is_local` marks transactions from this
-        node's own clients. They may fill a smaller share of the pool than peers'
-        transactions (`PoolLimits.room`), but are harder to evict (`worse_than`).
+        `accounts` gives each sender's (nonce, balance) at the newest block. A missing
+        sender counts as an empty account.
+
+        `is_local` marks transactions from this node's own clients. Local transactions
+        cannot use all of the pool's capacity, because a part is reserved for peers
+        (`PoolLimits.room`). Once in the pool, local transactions are harder to evict
+        (`worse_than`).
         """
         batch = _Batch(base_fee, at_ms, is_local, self.limits)
         batch.dropped += self._expire(at_ms)
@@ -214,12 +218,12 @@ class TxPool:
     def _make_payable(
         self, queue: SenderQueue, nonce: int, more: int, batch: _Batch
     ) -> bool:
-        """Try to free enough of the sender's balance for the transaction with this
-        nonce.
+        """Try to free enough of the sender's balance for a new transaction, and return
+        whether that succeeded.
 
-        The argument `more` is the additional cost in wei. Funds are freed by dropping
-        the sender's later transactions that are stuck behind a nonce gap. Return
-        whether the balance now covers the cost.
+        The new transaction has the nonce `nonce`, and raises the sender's total pending
+        cost by the amount `more`, in wei. Funds are freed by dropping the sender's
+        later transactions that are waiting for a missing nonce.
         """
         displaced = queue.displaced_by(nonce, more)
         for entry in displaced or ():
@@ -244,17 +248,17 @@ class TxPool:
         """Evict lower-priority transactions from the full pool, and return whether the
         new transaction now fits.
 
-        Finding transactions to evict requires a scan of all senders. To keep scans
-        rare, one scan evicts several transactions (`evict_share`), and a scan that
-        finds none is remembered until the next block.
+        Finding transactions to evict requires a scan of all senders, so scans are kept
+        rare. One scan evicts several transactions (`evict_share`). If a scan finds
+        nothing to evict, that result is cached until the next block.
         """
         is_first = not queue.txs and info.nonce == queue.nonce
         transactions, most_bytes = room = self.limits.room(batch.is_local, is_first)
         if not self._is_full(raw, room):
             return True
-        # Peers' transactions may already have filled the pool beyond the limit for
-        # local clients. Do not evict all the way down to that limit: freeing the space
-        # for this one transaction is enough.
+        # The pool may already be above the size limit for local clients, because peers
+        # have a higher limit. In that case, use the current size as the limit. Only the
+        # space for this one transaction then has to be freed.
         room = max(transactions, len(self._entries)), max(most_bytes, self._bytes)
         newcomer = rank(info, queue, len(queue.txs) + 1, batch.base_fee)
         if self._staying is not None and not is_evicted_for(self._staying, newcomer):
@@ -430,8 +434,8 @@ class TxPool:
         """
         if len(self._quarantined) >= MAX_QUARANTINED:
             del self._quarantined[next(iter(self._quarantined))]
-        # This method is not given the current time, so it uses the time of the last
-        # check for expired transactions as an approximation.
+        # This method does not know the current time, so it approximates it with the
+        # time of the pool's last expiry check.
         self._quarantined[tx_hash] = reason, self._expired_at_ms + QUARANTINE_MS
         return self.drop(tx_hash, DropReason.QUARANTINED, reason)
 

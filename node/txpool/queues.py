@@ -153,13 +153,14 @@ def effective_tip(info: TxInfo, base_fee: int) -> int:
 
 
 MAX_QUARANTINED = 4_096
-"""Maximum number of transactions that are remembered as having failed in the executor,
-so that they can be refused from peers. The oldest are forgotten first.
+"""Maximum number of quarantined transactions; the oldest are forgotten first. A
+transaction is quarantined when it fails in the executor, and the pool then refuses it
+from peers.
 """
 
 QUARANTINE_MS = 600_000
-"""Time for which a transaction that failed in the executor is refused when peers send
-it again.
+"""Duration of a transaction's quarantine. A transaction is quarantined when it fails in
+the executor, and the pool then refuses it from peers.
 """
 
 EXPIRE_INTERVAL_MS = 5_000
@@ -200,13 +201,13 @@ class PoolLimits:
     """Share of the pool's capacity (count and bytes) that is reserved for transactions
     from peers.
 
-    This node's own clients may use half of the reserve if the sender has no other
-    pending transaction. That way, a few senders that flood the pool cannot lock out new
-    senders.
+    As an exception, a local client's transaction may use half of the reserve if its
+    sender has nothing else pending. The exception keeps a few flooding senders from
+    locking out new senders.
     """
     evict_share: float = 1 / 256
-    """When the pool is full, this share of its transactions is evicted at a time, if
-    that many have a lower priority than the new transaction.
+    """Share of a full pool's transactions that is evicted in one batch. The batch is
+    smaller if fewer transactions have a lower priority than the incoming transaction.
     """
 
     def room(self, is_local: bool, is_first: bool = False) -> tuple[int, int]:
@@ -257,9 +258,10 @@ class PoolLimits:
 class SenderQueue:
     """The pending transactions of one sender, by nonce.
 
-    `nonce` is the account's next nonce, and `ready_end` is the first nonce from there
-    on that has no transaction. Transactions below `ready_end` can be executed in order.
-    Those above it must wait until that gap is filled.
+    `nonce` is the account's next nonce. The transactions from `nonce` up to, but not
+    including, `ready_end` have consecutive nonces and can be executed in order. No
+    transaction has the nonce `ready_end`, so those with higher nonces must wait for
+    that gap to be filled.
     """
 
     __slots__ = ("address", "balance", "cost", "nonce", "ready_end", "txs")
@@ -323,13 +325,16 @@ class SenderQueue:
         return used
 
     def displaced_by(self, nonce: int, more: int) -> list[Entry] | None:
-        """Return the transactions to remove so that the sender can afford the
-        transaction with this nonce. Return None if no removal would be enough.
+        """Return the transactions to remove so that the sender can afford a new
+        transaction. Return None if no removal would be enough.
 
-        The argument `more` is the additional cost in wei. Only transactions behind a
-        nonce gap are removed, highest nonce first, and only in favour of a transaction
-        that can be executed now. Without this rule, they could reserve the whole
-        balance, and the sender could never fill the gap.
+        The new transaction has the nonce `nonce`, and raises the sender's total pending
+        cost by the amount `more`, in wei. It must be executable now to displace
+        anything.
+
+        Only transactions behind a nonce gap are removed, highest nonce first. Such
+        transactions could otherwise reserve the sender's whole balance. The sender
+        could then never pay for the transaction that fills the gap.
         """
         over = self.cost + more - self.balance
         if over <= 0:
@@ -346,8 +351,8 @@ class SenderQueue:
     def insufficient(self, more: int) -> Admission:
         """Return an "insufficient funds" refusal for a new transaction.
 
-        The argument `more` is the cost in wei that the new transaction would add to
-        that of the sender's pending ones.
+        The argument `more` is an amount in wei: how much the new transaction would
+        raise the sender's total pending cost.
         """
         overshot = self.cost + more - self.balance
         detail = (
@@ -464,15 +469,18 @@ def is_payable(queue: SenderQueue, base_fee: int) -> bool:
 
 
 FLOOD_FACTOR = 2
-"""Decides evictions from a full pool when tips are equal. A sender's transaction is
-evicted only if that sender has more than FLOOD_FACTOR times as many pending
-transactions as the sender of the new transaction.
+"""Threshold for evicting a transaction from a full pool when tips are equal.
+
+If the incoming transaction's sender has N pending transactions, only senders with more
+than FLOOD_FACTOR * N lose one.
 """
 
 SMALL_BYTES = 3_000
-"""A transaction from this node's own clients keeps its protection from eviction even
-behind a nonce gap, if it is no larger than this. The number of transactions behind
-nonce gaps is limited, so small ones cannot fill the pool.
+"""Size up to which a local client's transaction is protected from eviction even while
+it waits for a missing nonce.
+
+The pool limits the number of such waiting transactions, so small ones cannot fill the
+pool.
 """
 
 Rank: TypeAlias = tuple[int, int, int]
@@ -539,8 +547,10 @@ def worst_rank(
 
 
 def is_evicted_for(worst: Rank, newcomer: Rank) -> bool:
-    """Return whether a pending transaction with the eviction priority `worst` may be
-    evicted to make room for a new transaction with the priority `newcomer`.
+    """Return whether a pending transaction may be evicted to make room for a new one.
+
+    `worst` is the eviction priority of the pending transaction, and `newcomer` is that
+    of the new transaction.
     """
     if worst[:2] != newcomer[:2]:
         return worst < newcomer
@@ -565,10 +575,11 @@ def refuse_evicted(
     admissions: list[Admission],
     dropped: Sequence[Dropped],
 ) -> list[Dropped]:
-    """Handle transactions that were accepted and then evicted within the same batch.
+    """Report transactions as refused if they were accepted and then evicted within the
+    same batch.
 
-    Their entries in `admissions` are changed to "pool is full" refusals. Return
-    `dropped` without those transactions.
+    Their entries in `admissions` are changed to "pool is full" refusals. Return the
+    list `dropped` with those transactions removed.
     """
     evicted = {item.hash: item for item in dropped if item.reason is DropReason.EVICTED}
     for position, (info, _) in enumerate(entries if evicted else ()):
