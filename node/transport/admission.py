@@ -125,9 +125,9 @@ class PeerAdmission:
         return True
 
     def _remember(self, table: dict[Address, T], address: Address, value: T) -> None:
-        """Store a value for a node's address. If the table is then too large, evict the
-        oldest entry that does not belong to a validator, a candidate or an allowlisted
-        node.
+        """Store a value for a node's address, and evict the oldest entry if the table
+        is too large. Entries of validators, candidates and allowlisted nodes are
+        evicted last.
         """
         table.pop(address, None)
         table[address] = value
@@ -148,16 +148,16 @@ class PeerLink(Protocol):
 
 
 class FollowerSlots:
-    """Limits the connections of followers (nodes that are neither validators nor
-    candidates), so that hundreds of them do not overload the validators.
+    """Limits the connections of followers, so that hundreds of them cannot overload the
+    validators. A follower is a node that is neither a validator nor a candidate.
 
-    A node accepts a limited number of followers, and reserves connections for
-    validators and candidates. At the limit, it refers new followers to other followers
-    that accept connections.
+    Inbound: a node accepts a limited number of followers, and reserves connections for
+    validators and candidates. A refused follower receives a list of other followers to
+    dial instead.
 
-    A follower keeps MIN_OUTBOUND outbound connections. It prefers to connect to other
-    followers, and does not dial its configured validators while those followers deliver
-    new blocks.
+    Outbound: a follower keeps MIN_OUTBOUND connections, preferably to other followers.
+    As long as those followers deliver new blocks, it does not dial the validators in
+    its configuration.
 
     `links` holds the currently connected peers.
     """
@@ -182,8 +182,8 @@ class FollowerSlots:
         with the time of acceptance. They already count toward the connection limits.
         """
         self._offers: dict[Address, DialTarget] = {}
-        """Alternative nodes to dial. Peers suggested them when refusing this node
-        because they had reached their connection limit.
+        """Alternative nodes to dial. A peer at its connection limit suggests such nodes
+        when it refuses a connection.
         """
         self._tried_s: dict[Address, float] = {}
         self._dialling: dict[Address, None] = {}
@@ -191,9 +191,8 @@ class FollowerSlots:
         self._stale_s = stale_s(block_period_s)
         self._height = 0
         self._news_s: float | None = None
-        """The time at which a peer first reported the highest known block height
-        (`_height`). Before any report, it is the time at which this node began
-        dialling.
+        """The time at which this node last learned of a new block from a peer. Until
+        the first such block, it is the time at which this node began dialling.
         """
         self._alone_s: float | None = None
         """The time since which this node has had no connected peer, or None if it has
@@ -205,9 +204,9 @@ class FollowerSlots:
     def validate(self, address: Address, is_spare: bool, now_s: float) -> None:
         """Reserve a connection slot for an inbound peer, or raise Full.
 
-        `is_spare` means that the peer is a non-validator that already has another
-        connection. Unless it is on the allowlist, it is accepted only while fewer than
-        half of the slots for non-validators are taken.
+        `is_spare` means that the peer is a non-validator and is already connected to
+        another node. Such a peer is accepted only while fewer than half of the slots
+        for non-validators are taken. Allowlisted peers are exempt from that rule.
         """
         admission, settings = self._admission, self._settings
         earliest_s = now_s - limits.HANDSHAKE_TIMEOUT_S
@@ -252,8 +251,11 @@ class FollowerSlots:
         return self.follows and bool(self._dialled())
 
     def use_settings(self, consensus: ConsensusConfig) -> None:
-        """Update the timeout for peers that deliver no new blocks. It depends on the
-        chain's empty block period, which the validators can change by vote.
+        """Update how long this node waits for a new block before it treats its peers as
+        out of date.
+
+        The time depends on the chain's empty block period, and validators can change
+        that period by vote.
         """
         self._stale_s = stale_s(consensus.empty_block_period_ms / 1000)
 
@@ -263,8 +265,10 @@ class FollowerSlots:
             self._height, self._news_s = height, now_s
 
     def on_offers(self, asked: DialTarget, lines: list[str]) -> None:
-        """Record the alternative nodes that the peer `asked` suggested when it refused
-        this node for lack of a free connection slot.
+        """Record alternative nodes to dial.
+
+        The peer `asked` refused this node's connection because it had no free slot.
+        `lines` lists the nodes that the peer suggested instead.
         """
         for line in lines[: limits.MAX_OFFERS]:
             with contextlib.suppress(MeshError):
@@ -286,18 +290,19 @@ class FollowerSlots:
             self._news_s = now_s
         age_s = now_s - self._news_s
         if self._height == 0 and age_s < limits.PREFER_S:
-            # Just after startup, dial other non-validators first. Dial this validator
-            # now only if none of them is left to try.
+            # Just after startup, a non-validator prefers to dial other non-validators.
+            # Skip this validator while any non-validator is left to try.
             return bool(self._dialable(self._servers()))
         served = [a for a in self._dialled() if not self._is_member(a)]
         return len(served) >= MIN_OUTBOUND and age_s < self._stale_s
 
     def next_server(self, now_s: float) -> DialTarget | None:
-        """Return the next node that this non-validator should dial in addition to its
-        configured peers, or None if it needs or knows none.
+        """Return an extra node to dial, beyond the configured peers. Only
+        non-validators dial extra nodes. Return None if no extra node is needed or
+        known.
 
-        The returned node counts toward the outbound connections until `on_ended` is
-        called for it.
+        The returned node counts as an outbound connection until the caller passes it to
+        `on_ended`.
         """
         dialling = sum(address not in self._links for address in self._dialling)
         if not self.follows or len(self._dialled()) + dialling >= MIN_OUTBOUND:
@@ -343,8 +348,8 @@ class FollowerSlots:
         incoming connections.
         """
         if not self._admission.is_open:
-            # On a closed network, other nodes would refuse a node that they have not
-            # invited.
+            # This network admits non-validators only by invitation, so other
+            # non-validators would refuse this node.
             return []
         known = self._book.all(time.time_ns() // 1_000_000)
         others = [r.address for r in known if r.location and r.kind is RecordKind.PEERS]

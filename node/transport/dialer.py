@@ -53,8 +53,9 @@ class DialGate(Protocol):
         ...
 
     async def next_server(self) -> DialTarget:
-        """Wait until this non-validator node should dial a node in addition to its
-        configured peers, and return that node.
+        """Wait until this node needs an extra outbound connection, and return the node
+        to dial. Only non-validators dial nodes beyond their configured peers in this
+        way.
         """
         ...
 
@@ -128,8 +129,8 @@ class Dialer:
             await self._pause(rest_s or backoff_s)
 
     async def _follow(self) -> None:
-        """While this node is not a validator, keep one outbound connection to some node
-        other than its configured peers.
+        """Maintain one extra outbound connection, beyond the configured peers. Only a
+        non-validator needs such a connection.
         """
         while True:
             target = await self._gate.next_server()

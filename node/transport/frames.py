@@ -261,11 +261,11 @@ rate limit tokens, or raises MessageInvalid.
 
 
 def pass_over(raw: bytes) -> tuple[None, int]:
-    """Skip a consensus message without decoding it. This is used for peers that are not
-    validators.
+    """Skip a consensus message without decoding it, because the sending peer is not a
+    validator.
 
-    Return None in place of the message, and the message's estimated cost in rate limit
-    tokens.
+    Return None in place of the message, together with the message's estimated cost in
+    rate limit tokens.
     """
     return None, rate_limits.VOTE_COST + len(raw) // (32 * ITEMS_PER_COST)
 

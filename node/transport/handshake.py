@@ -1,23 +1,25 @@
-"""Mutual authentication of peers by node keys, bound to the TLS channel. Pure.
+"""The peer handshake: two nodes authenticate each other by their node keys. No I/O.
 
-    client -> server   Hello      POST /hello: what it runs, its address, a nonce
-    server -> client   Challenge  its address, a nonce, its certificate's fingerprint,
-                                  its signature over all of it
-    client -> server   Proof      the header of the WebSocket upgrade: the hello, the
-                                  server's nonce, the client's signature
+1. Hello. The client posts its chain parameters, its address and a nonce to /hello.
+2. Challenge. The server replies with its own address, a nonce, the fingerprint of its
+   TLS certificate, and a signature.
+3. Proof. The client requests the WebSocket upgrade. A header of that request carries
+   the hello, the server's nonce and the client's signature.
 
-Both sign keccak(rlp([domain, role, fingerprint, both nonces, both addresses, wire
-version, chain id, genesis hash, fork digest, TLS or not])). The client opens the
-WebSocket only to a server whose certificate has the fingerprint signed by the node key.
-This prevents man-in-the-middle attacks with self-signed certificates and without client
-certificates. Without TLS (for measurements only; both sides must agree) a random value
-of the server replaces the fingerprint, and such attacks are possible.
+Both sides sign keccak(rlp([domain, role, fingerprint, both nonces, both addresses, wire
+version, chain id, genesis hash, fork digest, TLS or not])).
 
-With the upgrade, both sides also say which messages they understand (`AGENT`).
+The client opens the WebSocket only if the server's certificate matches the signed
+fingerprint. That check prevents man-in-the-middle attacks, although certificates are
+self-signed and clients have none. TLS can be turned off on both sides, for measurements
+only. A random value then replaces the fingerprint, and such attacks are possible.
 
-The server keeps no state for unauthenticated clients: its nonce is a timestamp and a
-keyed hash of the hello, so that a flood of hellos uses no memory. A proof is valid once
-and for a few seconds. Callers pass time and randomness.
+During the upgrade, both sides also advertise their protocol version (`AGENT`).
+
+The server keeps no state for unauthenticated clients, so a flood of hellos uses no
+memory. Instead, the server's nonce consists of a timestamp and a keyed hash of the
+hello. A proof can be used once, and expires after a few seconds. The caller supplies
+the current time and the random values.
 """
 
 import base64
@@ -62,15 +64,15 @@ HELLO_FIELDS = 7
 NEWEST_WIRE = 5
 """The newest peer protocol version that this release understands.
 
-Increase it for each new message type (`frames.SINCE`) and hard fork (`SINCE_WIRE`). For
-a change that older releases cannot ignore, increase WIRE_VERSION instead, which makes
-nodes refuse older peers.
+Increase this number for each new message type (`frames.SINCE`) and each hard fork
+(`SINCE_WIRE`). If older releases cannot safely ignore a change, increase WIRE_VERSION
+instead. Nodes refuse peers with a different WIRE_VERSION.
 """
 AGENT_OF = "chandlery wire/{}"
 AGENT = AGENT_OF.format(NEWEST_WIRE)
-"""The value of the User-Agent and Server headers in the WebSocket upgrade, which
-advertises this node's peer protocol version. Nodes that run the first release neither
-send nor read that version.
+"""The value of the User-Agent and Server headers in the WebSocket upgrade. It
+advertises this node's peer protocol version. The first release of chandlery neither
+sends nor reads a version in these headers.
 """
 SPARE = "spare"
 """A word that a non-validator appends to its User-Agent header if it already has
@@ -221,11 +223,11 @@ def decode_proof(header: str) -> ClientProof:
 
 
 def wire_version_with(newest_fork: Hardfork) -> int:
-    """Return the peer protocol version to advertise, given the newest hard fork that
-    this node's executor supports.
+    """Return the peer protocol version to advertise.
 
-    Peers infer from the advertised version which forks a node supports. So the version
-    is lowered if it would imply a fork after `newest_fork`.
+    Each protocol version tells peers that this node supports certain hard forks. This
+    node's executor supports forks only up to `newest_fork`, so the version is lowered
+    if it would promise a later fork.
     """
     later = [
         since - 1
@@ -290,8 +292,8 @@ class ServerSide:
         Raises HandshakeRefused.
 
         To prevent replay, each used nonce is stored until it expires. The caller should
-        first check that the address is allowed to connect, so that other nodes cannot
-        fill that store.
+        first check that the client is allowed to connect. Otherwise unauthorized
+        clients could fill the nonce store.
         """
         self.validate(proof.hello)
         issued_ms = int.from_bytes(proof.server_nonce[:8], "big")

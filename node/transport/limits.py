@@ -57,8 +57,9 @@ this node. Batching reduces the writes to that peer from one per vote to about o
 block.
 """
 DROP_BYTES = 8_000_000
-"""Size of a peer's send queue above which transaction batches for that peer are
-dropped. If a proposed block contains a dropped transaction, the peer requests it then.
+"""Size of a peer's send queue above which no more transaction batches are queued for
+that peer. The peer can still request a missed transaction when a proposed block lists
+it.
 """
 MAX_QUEUE_BYTES = 32_000_000
 MAX_QUEUE_FRAMES = 16_384
@@ -75,8 +76,8 @@ consensus messages.
 """
 SLOW_S = 5.0
 SLOW_BYTES_PER_S = 10_000
-"""A peer is disconnected if one of its messages arrives at less than SLOW_BYTES_PER_S
-over a period of SLOW_S seconds.
+"""Minimum transfer rate of an incoming message, measured over SLOW_S seconds. A peer
+that sends more slowly is disconnected.
 """
 
 # Liveness and diagnostics
@@ -101,17 +102,21 @@ MAX_RTTS_PER_PONG = 8
 frame. A pong's payload is limited to 125 bytes.
 """
 MAX_KEPT_RTTS = 64
-"""Maximum number of entries stored from one peer's reports of its round-trip times to
-other nodes.
+"""Maximum number of round-trip times that are stored per peer. Each peer reports its
+own round-trip times to other nodes.
 """
 CONTESTED_REPLACEMENTS = 5
 CONTESTED_S = 60.0
-"""If a peer's connection is replaced CONTESTED_REPLACEMENTS times within CONTESTED_S
-seconds, two nodes are assumed to share its key."""
+"""Time window for detecting two nodes that use the same key. Such nodes keep replacing
+each other's connection. CONTESTED_REPLACEMENTS replacements within this window count as
+a detection.
+"""
 EARLY_DISCONNECT_S = 1.0
-"""A connection that ends within this time counts as an early disconnect. If one peer
-disconnects early CONTESTED_REPLACEMENTS times, the likely cause is that another node
-uses this node's key and keeps replacing its connection.
+"""A connection that ends within this time counts as an early disconnect.
+
+CONTESTED_REPLACEMENTS early disconnects by the same peer suggest that another node uses
+this node's key. The peer keeps only one connection per key, so the two nodes keep
+displacing each other.
 """
 CLOSE_TIMEOUT_S = 1.0
 
@@ -126,20 +131,21 @@ BACKOFF_FULL_S = 30.0
 connection limit.
 """
 MAX_OFFERS = 8
-"""Maximum number of alternative nodes that are suggested to a client that is refused
-because of the connection limit.
+"""Maximum number of alternative nodes that this node suggests when it refuses a
+connection for lack of a free slot.
 """
 MAX_KEPT_OFFERS = 64
-"""Maximum number of alternative nodes to dial that a non-validator remembers from its
-peers' suggestions.
+"""Maximum number of suggested nodes that a non-validator remembers. A peer with no free
+connection slot suggests other nodes to dial instead.
 """
 PREFER_S = 2.0
 """Time after startup during which a non-validator tries other non-validators before it
 dials any validator.
 """
 STALE_S = 15.0
-"""A non-validator dials its configured validators once its peers have reported no new
-block for this long, or for three empty block periods if that is longer.
+"""Time without a new block after which a non-validator treats its peers as out of date.
+The non-validator then dials the validators in its configuration. If three of the
+chain's empty block periods are longer than this time, they apply instead.
 """
 ISOLATED_S = 5.0
 """A non-validator that has had no peer for this long dials any validator whose endpoint

@@ -112,9 +112,10 @@ class UnauthenticatedConnection(asyncio.BufferedProtocol):
             self._transport.abort()
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Return a receive buffer for the bytes that the client may still send before
-        authenticating. One extra byte is included, to detect a client that exceeds the
-        limit.
+        """Return a receive buffer that is limited to the unauthenticated client's
+        remaining byte allowance.
+
+        The buffer has one extra byte, to detect a client that exceeds the allowance.
         """
         return memoryview(self._buffer)[: self._left + 1]
 

@@ -1,25 +1,29 @@
-"""The peer-to-peer mesh: authenticated connections to all peers of a node.
+"""Manages a node's authenticated connections to all its peers.
 
-It implements the driver's `Network` port. All calls run on one event loop:
+The class `Mesh` implements the `node.driver.ports.Network` interface. Use it on a
+single event loop, in this order:
 
-    mesh = Mesh(config.p2p, key, genesis, directory / "tls")   # reads the certificate
-    mesh.admit(validators)       # until this call, only observers may connect
-    await mesh.start(inbox)      # binds the port and dials peers in the background
-    mesh.port                    # the bound port (p2p.port = 0: chosen by the system)
-    await mesh.stop()            # ends all connections and tasks
+1. Construct it. The constructor reads the TLS certificate.
+2. Call `admit` with the validators' addresses. Until then, only the permitted
+   non-validators (observers) may connect.
+3. Await `start`, which binds the port and dials peers in the background. If `p2p.port`
+   is 0, the system chooses the port, and `Mesh.port` returns it.
+4. Await `stop` to end all connections and tasks.
 
-The constructor raises MeshError (exit code 2) for a bad setting, and
+The constructor raises MeshError (exit code 2) for a bad setting. It raises
 TlsCertificateError (exit code 3) if the certificate is unusable or its key is readable
-by others. `start` raises MeshError if the port is taken. `create_certificate` fills the
-TLS directory, which is not read if p2p.tls is false (for measurements only, and on all
-nodes or none). `counters()` returns the metric families for `node.metrics`.
+by other users. `start` raises MeshError if the port is taken.
 
-Each pair of nodes keeps one connection. If both dialled, the one from the lower address
-is kept. A newer connection in the same direction replaces the older one, since a
-restarted peer reconnects before its old connection times out.
+`create_certificate` creates the certificate. None is needed if `p2p.tls` is false. That
+setting is for measurements only, and must be the same on all nodes.
 
-`FollowerSlots` limits the number of followers and refers the rest to other nodes. A
-member that has moved is dialled at the endpoint in the address book.
+Each pair of nodes keeps one connection. If both nodes dialled, the connection opened by
+the node with the lower address is kept. A newer connection in the same direction
+replaces the older one, because a restarted peer reconnects before its old connection
+times out.
+
+`FollowerSlots` limits the number of connected non-validators. A validator or candidate
+that has moved is dialled at the endpoint that it last announced.
 """
 
 import asyncio
@@ -158,8 +162,8 @@ class Recurrence:
         recent.setdefault(address, deque(maxlen=most)).append(now_s)
 
     def is_often(self, address: Address) -> bool:
-        """Return whether the tracked event happened for this peer at least
-        CONTESTED_REPLACEMENTS times within the last CONTESTED_S seconds.
+        """Return whether this peer has at least CONTESTED_REPLACEMENTS events, recorded
+        with `note`, in the last CONTESTED_S seconds.
         """
         now_s = time.monotonic()
         times_s = self.at_s.get(address, ())
@@ -188,8 +192,8 @@ class PeerDetails:
     round_trips_ms: Mapping[Address, int] = field(default_factory=dict)
     """The round-trip times from the peer to other nodes, as reported by the peer."""
     is_doubled: bool = False
-    """Whether two different nodes appear to use this peer's key. The sign is that its
-    connection keeps being replaced by a new one.
+    """Whether two different nodes appear to use this peer's key, because new
+    connections with that key keep replacing each other.
     """
     unreachable: str = ""
     """The reason why the peer could not be dialled."""
@@ -382,8 +386,10 @@ class Mesh:
                 self._remove(peer, reason)
 
     def on_wasted(self, peer: Address, transactions: int) -> None:
-        """Charge a peer's burst rate limit for transactions that it sent and the pool
-        refused. Only non-validators that connected to this node have that limit.
+        """Slow down a peer that sent transactions that the pool refused.
+
+        Each refused transaction takes tokens from the peer's burst rate limit. Only
+        inbound non-validator peers have that limit.
         """
         if connected := self._peers.get(peer):
             connected.charge_burst(transactions * rate_limits.REFUSED_COST)
@@ -438,8 +444,9 @@ class Mesh:
                 return
 
     async def next_server(self) -> DialTarget:
-        """Wait until this non-validator node should dial a node in addition to its
-        configured peers, and return that node.
+        """Wait until this node needs an extra outbound connection, and return the node
+        to dial. Only non-validators dial nodes beyond their configured peers in this
+        way.
         """
         while (found := self.slots.next_server(time.monotonic())) is None:
             await self._until_changed()
@@ -481,9 +488,9 @@ class Mesh:
                 not peer.ended_by
                 and time.monotonic() - began_s < limits.EARLY_DISCONNECT_S
             ):
-                # The peer closed the connection almost immediately. If that keeps
-                # happening, another node is probably using this node's key and
-                # replacing its connections.
+                # The peer closed the connection almost immediately. Repeated early
+                # closes suggest that another node connects to the peer with this node's
+                # key.
                 self._cut_short.note(peer.address)
         except FrameError as error:
             reason = str(error)
@@ -577,10 +584,10 @@ class Mesh:
         """Decode one WebSocket message and deliver its frames. Yield each frame's cost
         in rate limit tokens.
 
-        Consensus messages from an inbound peer that is not a validator or candidate are
-        skipped without decoding. That is safe even if the peer became a validator in a
-        block that this node lacks: this node then gets the missing blocks through block
-        sync.
+        Consensus messages are skipped if they come from an inbound peer that is neither
+        a validator nor a candidate. This node may be behind and not know yet that the
+        peer has become a validator. Skipping is still safe, because block sync delivers
+        the missing blocks.
         """
         for item in decode(
             data, pass_over if peer.is_inbound_follower else intake.decode

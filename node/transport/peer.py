@@ -287,9 +287,9 @@ class Peer:
         """
         wait_s = self._frames.spend(cost)
         if not wait_s:
-            # Keep treating the peer as over its rate limit until its token bucket has
-            # recovered. Otherwise a flooding peer could avoid disconnection with short
-            # pauses.
+            # Reset the flood timer only once the peer's token bucket is half full
+            # again. Otherwise a flooding peer could avoid disconnection by pausing
+            # briefly.
             if self._too_fast_since_s is not None and self._frames.is_rested:
                 self._too_fast_since_s = None
             return 0.0

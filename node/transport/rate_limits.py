@@ -9,8 +9,8 @@ MAX_ACCEPTS_PER_S = 64
 """Maximum number of connections accepted per second, so that TLS handshakes cannot
 saturate the CPU. Further connections wait in the kernel's backlog."""
 ACCEPT_BATCH_SIZE = 8
-"""Number of rate-limited connections that are accepted in a row before the accept loop
-sleeps. Sleeping after each one would cost more CPU time than handling it.
+"""Number of connections that the rate-limited accept loop takes between two sleeps. A
+sleep after every connection would cost more CPU time than accepting the connection.
 """
 HANDSHAKES_PER_S = 8
 HANDSHAKES_BURST = 32
@@ -23,9 +23,12 @@ HANDSHAKE_QUEUE_TIMEOUT_S = 2.0
 After that, the connection is closed.
 """
 EARLY_DISCONNECT_COST = 4
-"""Number of tokens taken from a source address's connection rate limit when a peer from
-that address disconnects within EARLY_DISCONNECT_S. Two pay for the handshake's two
-connections, and two for the signatures and initial messages that every new peer causes.
+"""Penalty, in rate limit tokens, for a peer that disconnects within EARLY_DISCONNECT_S
+of connecting.
+
+The tokens are taken from the connection rate limit of the peer's IP address. Two tokens
+cover the handshake's two connections. The other two cover the signatures and initial
+messages for a new peer.
 """
 
 # Traffic from any peer
@@ -41,16 +44,18 @@ BYTES_BURST = 32_000_000
 is empty, reading from the peer pauses.
 """
 FLOOD_S = 3.0
-"""A peer that exceeds the frame rate limit for longer than this is disconnected. The
-time is long enough to read an honest peer's backlog after this node has stalled.
+"""A peer that exceeds the frame rate limit for longer than this time is disconnected.
+
+An honest peer can exceed the limit briefly, because its frames pile up while this node
+is stalled. This time is long enough to read such a backlog.
 """
 PAUSE_S = 0.01
 """Minimum time for which reading from a rate-limited peer is paused. Shorter delays are
 added up until they reach this value.
 """
 YIELD_FRAMES = 32
-"""After processing frames from one peer with this total cost in rate limit tokens, the
-node yields to the event loop.
+"""Maximum amount of one peer's input, in rate limit tokens, that is processed before
+the node yields to the event loop. Most frames cost one token.
 """
 
 # Frame costs in tokens; the default is 1
@@ -94,24 +99,28 @@ honest peers send only a few every ten seconds.
 
 PEAK_PER_S = 1_500.0
 PEAK_BURST = 32
-"""Rate and capacity of an additional token bucket for each non-validator that connects
-to this node. The small capacity spreads out bursts of messages, which would otherwise
-delay several blocks. Slowing such a peer is harmless, because it does not vote. The
-rate is above FRAMES_PER_S, so that a flooding peer still exceeds that limit and is
-disconnected.
+"""Rate and capacity of the burst limit, an extra token bucket for each inbound
+non-validator peer.
+
+The small capacity spreads out bursts of messages, which could otherwise delay several
+blocks. Slowing such a peer is harmless, because it does not vote.
+
+The rate must stay above FRAMES_PER_S. Otherwise a flooding peer would be slowed down
+too much to exceed FRAMES_PER_S, and would never be disconnected.
 """
 BYTES_PER_COST = 10_000
-"""Number of received bytes that cost one token of a non-validator peer's burst rate
-limit.
+"""A non-validator peer is charged one token of its burst rate limit for every
+BYTES_PER_COST bytes that it sends.
 """
 TRANSACTIONS_PER_COST = 4
-"""Number of received transactions that cost one token of a non-validator peer's burst
-rate limit. The charge accounts for recovering their senders.
+"""A non-validator peer is charged one token of its burst rate limit for every
+TRANSACTIONS_PER_COST transactions that it sends. The charge covers the CPU time for
+checking the transactions' signatures.
 """
 REFUSED_COST = 1
-"""Additional tokens taken from a non-validator peer's burst rate limit for each of its
-transactions that the pool refuses. Refused transactions pay no fee, so they would
-otherwise be free to send.
+"""Extra rate limit tokens that a non-validator peer is charged when the pool refuses
+one of its transactions. A refused transaction pays no fee, so sending it would
+otherwise cost nothing.
 """
 TRANSACTIONS_PER_CHUNK = 64
 """Transaction batches from a non-validator peer are added to the pool in chunks of this

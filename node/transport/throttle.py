@@ -1,13 +1,13 @@
-"""Rate-limits inbound handshakes per source address.
+"""Rate-limits inbound handshakes per source IP address.
 
-Each accepted connection takes a token from its address's bucket before anything is
-read. A handshake uses two connections: one for the hello request and one for the
-WebSocket. A peer that authenticates gets both tokens back, so only addresses whose
-connections fail to authenticate run out of tokens.
+Each address has a token bucket. A new connection takes one token before anything is
+read, and is queued if the bucket is empty. A handshake uses two connections: one for
+the hello request and one for the WebSocket. A peer that authenticates gets both tokens
+back, so only failed handshakes drain the bucket.
 
-Queued connections are served newest first. A peer's second connection therefore
-overtakes the queued first connections of other peers, and its refund lets those
-proceed. As a result, many honest nodes behind one NAT router can all connect.
+Queued connections are served newest first, which helps when many honest nodes share one
+NAT address. A node that is halfway through its handshake can finish before other nodes
+start theirs. Its refunded tokens then let the next node proceed.
 """
 
 import asyncio
