@@ -26,8 +26,10 @@ BLOB_BYTES = 131_072
 POINT_BYTES = 48
 CELLS = 128
 MAX_BLOBS = 32
-"""Maximum number of blobs in one JSON-RPC request. The limit exceeds what a block can
-hold, and it rejects oversized requests before the slow proof checks.
+"""Maximum number of blobs in one JSON-RPC request.
+
+The limit is higher than the number of blobs that fit in a block. It serves to reject
+oversized requests before their proofs are verified, which is slow.
 """
 PREFIX = bytes((BLOB,))
 PARTS = 3

@@ -43,8 +43,8 @@ class Sealed(BlockAndReceipts):
     senders: tuple[Address, ...]
     mark: int
     skipped: SkippedBlocks | None = None
-    """Set if this block is one of a long series of empty blocks that were added to the
-    chain without being executed. It describes that series.
+    """The series of skipped blocks to which this block belongs, or None. Skipped blocks
+    are empty blocks that the chain added without executing them.
     """
 
     @classmethod
@@ -69,8 +69,9 @@ class MinedBlocks(list[Sealed]):
     """All blocks of a dev chain, indexed by height, block hash and transaction hash.
 
     The first block is the genesis or the forked block. Change the list only through
-    `add` and `cut`. Of a long series of empty blocks (`SkippedBlocks`), the list stores
-    only the last block. `at` and `number_of` find the other blocks of the series too.
+    `add` and `cut`. For a long series of empty blocks (`SkippedBlocks`), the list
+    stores only the last block. The methods `at` and `number_of` still find every block
+    of such a series.
     """
 
     def __init__(self, first: Iterable[Sealed]) -> None:
@@ -91,8 +92,10 @@ class MinedBlocks(list[Sealed]):
         return number if run is None else run.number_of(digest)
 
     def run_of(self, digest: Hash32) -> SkippedBlocks | None:
-        """Return the series of skipped empty blocks that contains the block with hash
-        `digest`. Return None if there is none, or if the block is the series' last.
+        """Find the series of skipped empty blocks that contains the block `digest`.
+
+        Return None if no series contains the block. Also return None for the last block
+        of a series.
         """
         runs = (run for run in self._runs if run.number_of(digest) is not None)
         return next(runs, None)
@@ -183,8 +186,8 @@ class Environment:
     next_prev_randao: Hash32 | None = None
     chain_id: int = 0
     waived_base_fee: int | None = None
-    """The normal base fee, saved while the base fee is held at zero for a free
-    transaction. It is restored when no free transaction is pending.
+    """The base fee to restore after a zero-fee transaction. While such a transaction is
+    pending, the chain sets its base fee to zero and saves the normal value here.
     """
 
 

@@ -68,8 +68,8 @@ T = TypeVar("T")
 log = logging.getLogger("chandlery.dev")
 
 MAX_BATCH_TRANSACTIONS = 1_000
-"""Maximum number of transactions that are collected into one batch before mining
-starts, when many arrive at the same time.
+"""Maximum number of transactions in one mining batch. Transactions that arrive at the
+same time are collected into a batch and mined together.
 """
 
 DROPPED_MESSAGE = (
@@ -87,19 +87,19 @@ series is added to the chain without execution (see `SkippedBlocks`).
 """
 MAX_TIMESTAMP = 2**63 - 1
 BUILD_TIME_MS = 120_000
-"""Maximum execution time of one transaction, in milliseconds. It is only reached if the
-gas limit is huge.
+"""Maximum execution time of one transaction, in milliseconds. Only a transaction with a
+huge gas limit can run this long.
 """
 BUILD_BYTES = 7_000_000
 MAX_QUICK_GAS = {"pyevm": 300_000, "native": 3_000_000}
 MAX_QUICK_TRANSACTIONS = 8
-"""A block within MAX_QUICK_GAS and MAX_QUICK_TRANSACTIONS is built directly on the
-event loop instead of on a worker thread. That takes a few milliseconds, and 0.2 s at
-worst.
+"""MAX_QUICK_GAS and MAX_QUICK_TRANSACTIONS are the size limits of a small block. A
+small block is built directly on the event loop instead of on a worker thread. Building
+one usually takes a few milliseconds, and 0.2 s at worst.
 """
 CLIENTS = {"hardhat": "HardhatNetwork"}
-"""Maps a value of the `compat` setting (the dev chain to imitate) to the client name
-that tools look for in `web3_clientVersion`.
+"""The client name to report in `web3_clientVersion` when imitating another dev chain.
+The keys are values of the `compat` setting.
 """
 VALIDATOR = PrivateKey(keccak256(b"chandlery/dev validator"))
 """The private key of the dev chain's only validator. Anyone can derive this key, so its
@@ -161,9 +161,9 @@ class MiningChain(Chain):
         """
         self._stand_on(base)
         self.home: ForkBase | None = None
-        """The `ForkBase` (starting block and executor) in use at the latest checkpoint.
-        Its executor stays open after a reset to another fork, so that the checkpoint
-        can still be restored.
+        """The chain's `ForkBase` (starting block and executor) at the time of the
+        latest checkpoint. A reset to another fork does not close this executor, because
+        restoring the checkpoint needs it.
         """
         self.intake = Intake(self)
 
@@ -437,10 +437,12 @@ class MiningChain(Chain):
         return dict(zip(senders, view.accounts(list(senders)), strict=True))
 
     def may_wait_for(self, sender: Address) -> bool:
-        """Return whether to run pending transactions before simulating a new one.
+        """Return whether a gas estimate or other simulation of a new transaction should
+        execute the pending transactions first.
 
-        This is done if the pool is small but not empty. `sender` is ignored: with
-        manual mining, a transaction may depend on any sender's pending transactions.
+        The result is True if the pool is small but not empty. `sender` is ignored. With
+        manual mining, the new transaction may depend on pending transactions from any
+        sender.
         """
         return 0 < len(self.pool) <= MAX_RUN_FIRST
 
@@ -513,9 +515,10 @@ class MiningChain(Chain):
         while at < blocks:
             await asyncio.sleep(0)  # Let other tasks run between blocks.
             async with self.lock:
-                # Empty blocks may be added without execution, except the first and the
-                # last. The first uses up any settings for the next block. The last
-                # advances the clock and is announced as the new head.
+                # Skip the execution of a long series of empty blocks, but still execute
+                # the first and the last block. The first block consumes one-time
+                # settings, such as a fixed timestamp. The last block advances the clock
+                # and is announced as the new head.
                 is_idle = at and (is_empty or not self.can_seal())
                 is_long = blocks - at > MAX_EXECUTED_BLOCKS
                 if is_idle and is_long and self.executor.can_skip:
@@ -575,8 +578,10 @@ class MiningChain(Chain):
             self.automine = automine
 
     def _built_at_once(self, draft: Draft) -> BuiltBlock | None:
-        """Build the block directly on the event loop. Return None instead if the block
-        is too large for that, or needs state from the upstream node.
+        """Build the block directly on the event loop, and return it.
+
+        Return None if the block is too large, or if it needs state from the upstream
+        node.
         """
         if len(draft.chosen.hashes) > MAX_QUICK_TRANSACTIONS:
             return None
@@ -784,12 +789,13 @@ class MiningChain(Chain):
 
 
 class Intake:
-    """Accepts submitted transactions, and mines simultaneous ones in one block.
+    """Accepts submitted transactions. Transactions that arrive together are mined in
+    one block.
 
     A transaction enters the pool immediately, so that it counts toward its sender's
-    next nonce. With automine, the block is mined before the sender gets a response. If
-    a transaction cannot be executed yet, the sender gets its hash while it is still
-    pending.
+    next nonce. With automine, the sender gets a response only after the block is mined.
+    The exception is a transaction that cannot be executed yet. It stays pending, and
+    the sender gets the transaction hash anyway.
     """
 
     def __init__(self, chain: MiningChain) -> None:
@@ -861,8 +867,8 @@ class Intake:
         return waits and self._chain.can_seal()
 
     def _on_refused(self, error: TxError) -> None:
-        # Record the rejection in every batch of submitted transactions, because a block
-        # may contain transactions from any batch.
+        # Look for the rejected transaction in every batch of submitted transactions. A
+        # block can contain transactions from several batches.
         for group in self._groups:
             group.answers = [error if at == error.hash else at for at in group.answers]
 

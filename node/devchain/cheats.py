@@ -50,8 +50,8 @@ from chandlery.node.rpc.params import (
 )
 
 MAX_TIME = 2**43
-"""Maximum timestamp that the time methods accept. It lies in the distant future even if
-it is read as milliseconds, the unit that JavaScript uses.
+"""Maximum timestamp that methods such as `evm_setTime` accept. JavaScript clients may
+send milliseconds instead of seconds. This limit is in the distant future in both units.
 """
 MAX_INTERVAL_S = 365 * 24 * 3600
 MAX_REORG_BLOCKS = 10_000
@@ -403,10 +403,11 @@ class CheatMethods:
         await self._have_answer(params.address(2), data, params.quantity(3))
 
     async def _have_answer(self, token: Address, data: bytes, number: int) -> None:
-        """Find and overwrite the storage slot that makes a token's getter return
-        `number`. `data` is the call data of the getter.
+        """Make a token's getter, such as `balanceOf`, return `number`.
 
-        Raises RpcError if changing a single slot is not enough.
+        This method finds the storage slot behind the getter and overwrites it. `data`
+        is the getter's call data. Raises RpcError if changing a single slot is not
+        enough.
         """
         header, view = await self._chain.state_at(LATEST)
         env, call = BlockEnv.of(header), Call(ZERO_ADDRESS, token, data)
@@ -633,9 +634,11 @@ class ResetMethod:
         to a new fork.
         """
         self.plain: Callable[[], ForkBase] | None = None
-        """A function that creates a fresh, unforked chain. If it is set, a reset
-        without the `forking` parameter leaves the fork, as in Hardhat. If it is None,
-        the chain stays on the fork.
+        """An optional function that creates a fresh chain that is not a fork.
+
+        It is used when a forked chain gets a reset request without the `forking`
+        parameter. The fresh chain then replaces the fork, as in Hardhat. Without this
+        function, the chain remains a fork.
         """
 
     async def __call__(self, raw: Any) -> None:

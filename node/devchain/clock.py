@@ -19,8 +19,8 @@ class ClockState:
     next_s: int | None = None
     step_s: int | None = None
     set_s: int = 0
-    """The Unix time last passed to `set_time`. If blocks have a fixed interval
-    (`step_s`), the next block comes at least that interval after this time.
+    """The Unix time that was last passed to `set_time`. With a fixed block interval,
+    the next block's timestamp is at least `set_s + step_s`.
     """
     is_moved: bool = False
     """Whether the user has changed the clock since the latest block was mined."""
@@ -82,9 +82,9 @@ class DevClock:
     def increase(self, by_s: int, parent_s: int) -> int:
         """Advance the clock by `by_s` seconds; return its offset from the wall clock.
 
-        The latest block's timestamp, `parent_s`, may be ahead of the clock if many
-        blocks were mined in one second. In that case the clock advances from
-        `parent_s`.
+        `parent_s` is the latest block's timestamp. Mining many blocks in one second can
+        push that timestamp ahead of the clock. The seconds are then added to `parent_s`
+        instead.
         """
         now = self._now()
         from_s = max(now + self.state.offset_s, parent_s)

@@ -20,8 +20,8 @@ NUMERIC_METHODS = (
     *("setBalance", "setNonce", "setStorageAt", "mine", "setNextBlockBaseFeePerGas"),
     *("setNextBlockTimestamp", "increaseTime", GAS_LIMIT),
 )
-"""The JSON-RPC methods that take no byte strings. In their parameters, "0x" can safely
-be read as the number zero.
+"""The JSON-RPC methods that have no byte-string parameter. For these methods, the value
+"0x" cannot mean empty bytes, so it can safely be read as the number zero.
 """
 
 
@@ -97,9 +97,9 @@ class DevMethods:
     async def priority_fee(self, raw: Any) -> str:
         """Return the suggested priority fee (tip) per gas.
 
-        Clients offer the latest block's base fee plus this tip. If the latest base fee
-        was zero, that sum could be too low for the next block. In that case the next
-        block's base fee is added to the tip.
+        Clients compute their fee offer as the latest block's base fee plus this tip. If
+        the latest base fee is zero, the offer could be too low for the next block. The
+        suggested tip then includes the next block's base fee.
         """
         head, tip = self._chain.head, int(await self._tip(raw), 16)
         if not head.base_fee_per_gas:
@@ -114,11 +114,13 @@ EARLIEST = "earliest"
 
 
 def add_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
-    """Resolve the tags `earliest`, `safe` and `finalized` in every method's params.
+    """Wrap the JSON-RPC methods to resolve the block tags `earliest`, `safe` and
+    `finalized`.
 
-    `earliest` is the first block, even if `--number` starts the chain above 0. By
-    default every block is final. With N `slots` per epoch, `safe` is N blocks behind
-    the head and `finalized` is 2N behind, as on Ethereum.
+    `earliest` is the first block, even if `--number` starts the chain above 0. The
+    argument `slots` is the number of blocks per epoch. As on Ethereum, `safe` is one
+    epoch behind the head and `finalized` is two epochs behind. If `slots` is 0, every
+    block is final.
     """
 
     def plain(value: Any) -> Any:
@@ -142,7 +144,9 @@ def add_tags(chain: MiningChain, dispatcher: Dispatcher, slots: int) -> None:
 
 BEACON_ROOTS = "BEACON_ROOTS_ADDRESS"
 KZG = 10
-"""The address of Cancun's KZG precompile. Higher addresses were added later."""
+"""The address of the KZG precompile, from the Cancun hard fork. Precompiles at higher
+addresses come from later hard forks.
+"""
 
 
 class HardforkMethods:

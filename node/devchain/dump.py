@@ -35,9 +35,11 @@ takes twice this size.
 """
 SPARE_VALUES = 1_000_000
 MIN_BYTES_PER_VALUE = 16
-"""A dump may hold SPARE_VALUES JSON values, plus one value per this many bytes of JSON.
-This bounds the memory used for parsing: an empty list takes two bytes in JSON but
-seventy in memory.
+"""Limits the number of JSON values in a state dump. The maximum is SPARE_VALUES plus
+the dump's size divided by MIN_BYTES_PER_VALUE.
+
+The limit bounds the memory used for parsing. For example, an empty list takes two bytes
+in JSON but seventy bytes in memory.
 """
 MAX_TIME = 2**43
 MAX_BLOCKS_TO_DUMP = 10_000
@@ -56,8 +58,8 @@ class StateFileError(Exception):
 def dump_state(chain: MiningChain) -> bytes:
     """Return a gzipped dump of the latest state. Raises DumpTooLarge."""
     head, rules = chain.head, chain.rules
-    # Write deleted genesis accounts as empty accounts, so that loading the dump deletes
-    # them too.
+    # A genesis account may have been deleted since the chain started. Write it as an
+    # empty account, so that loading the dump deletes the account again.
     first = {} if chain.forked else chain.genesis.alloc
     emptied = dict.fromkeys(first, GenesisAccount())
     document = {

@@ -58,8 +58,11 @@ REQUESTS = (WITHDRAWALS, CONSOLIDATIONS)
 REQUEST_SLOTS = range(4)
 RING_SLOTS = 8_191
 PREFETCH_ATTEMPT = 2
-"""The zero-based retry after which the upstream node is asked for a call's access list.
-Most calls finish earlier, after one fetch for code and one for storage slots.
+"""The attempt, counted from 0, after which a call's state is prefetched.
+
+A call is retried for as long as it lacks upstream state. Most calls need only two
+fetches: one for code and one for storage slots. For a call that needs more, the
+upstream node is asked for the call's access list.
 """
 METHOD = "eth_createAccessList"
 MAX_REFUSALS = 3
@@ -67,8 +70,8 @@ MAX_REFUSALS = 3
 no longer asked for access lists.
 """
 DRY_RUN_BALANCE = hex(2**128)
-"""The balance that a sender is given when the upstream node simulates a call to compute
-its access list. The sender may have funds only on the local fork.
+"""The balance that the sender gets in `eth_createAccessList` requests to the upstream
+node. The override is needed because the sender may have funds only on the local fork.
 """
 
 
@@ -83,14 +86,17 @@ class FetchingExecutor:
         self.origin = origin
         self._learning = threading.Lock()
         self._learned = 0
-        """A counter that is incremented before and after fetched state is added. An
-        operation retries if the counter changed while the operation was running.
+        """A version counter for the fetched state. It is incremented before and after
+        each addition to that state. If the counter changes during an operation, the
+        operation is retried.
         """
         self._accounts: set[Address] = set()
         self._slots: set[tuple[Address, int]] = set()
         self._prefetch = AccessListPrefetch(origin)
         self._hurried: int | None = None
-        """The event loop's thread id while `at_once` is running; None otherwise."""
+        """The id of the event loop's thread while the method `at_once` runs an
+        operation without network I/O. None at all other times.
+        """
         self._learn(origin.remembered())
 
     def __getattr__(self, name: str) -> Any:
@@ -107,8 +113,9 @@ class FetchingExecutor:
         try:
             known = self.origin.fetch(missing)
         finally:
-            # Call `_learn` even if the fetch failed. Otherwise the executor would still
-            # report these entries as missing, and the next operation would fail too.
+            # Call `_learn` even if the fetch failed, because it clears the executor's
+            # list of missing state. A leftover list would make the next operation fail
+            # too.
             self._learn(known)
 
     def _learn(self, known: Known) -> None:
@@ -195,9 +202,9 @@ class FetchingExecutor:
     def open_block(self, number: int, timestamp: int) -> None:
         """Avoid fetching the system contract slots that a new block overwrites.
 
-        Each block writes to the ring buffers of block hashes and beacon roots before
-        any transaction runs. The old values of those slots are never read, so they are
-        recorded as zero.
+        Two system contracts store recent block hashes and beacon roots. Each block
+        overwrites some of their slots before any transaction runs. Nothing reads the
+        old values, so this method records them as zero.
         """
         at = timestamp % RING_SLOTS
         ring = {(HISTORY, (number + self._inner.number_ahead - 1) % RING_SLOTS): 0}
@@ -247,7 +254,7 @@ class FetchingExecutor:
         view = self._inner.view(self._inner.head[1])
 
         def replaced() -> None:
-            """Fetch the values that the edit replaces, so that it can be undone."""
+            """Fetch the old account values, which are needed to undo the edit."""
             view.accounts(list(changes))
             for at, change in changes.items():
                 for slot in change.state_diff:

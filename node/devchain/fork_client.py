@@ -51,20 +51,23 @@ LIMIT_WORDS = (
     "compute units",
     "request limit",
     "credits limited",
-    # geth's error for the items of a batch that it had no time to process.
+    # geth returns this error if it runs out of time in the middle of a batch.
     "request timed out",
 )
 SIZE_LIMIT_WORDS = ("results", "range", "more than")
-"""Phrases in errors that mean a log query was too large. Providers use the same error
-codes for these errors as for rate limits.
+"""Phrases that identify a "log query too large" error. The error code is not enough,
+because RPC providers use the same codes for rate limit errors.
 """
 HEADER_NOT_FOUND = "header not found"
-"""The error from a load-balanced provider whose backend does not have the block yet."""
+"""An error message from RPC providers that use a load balancer. It means that the
+request reached a node that does not have the block yet.
+"""
 BATCH_REFUSED = -32600
 PROGRESS_S = 2.0
 SECRET_CHARACTERS = 8
-"""Parts of the upstream URL and header values with at least this many characters are
-masked in error messages. Shorter parts, such as "v3", are not secrets.
+"""Minimum length of a secret, such as an API key. Error messages mask any part of the
+upstream URL or of a header value that is at least this long. Shorter parts, such as
+"v3", stay visible.
 """
 
 log = logging.getLogger("chandlery.dev")
@@ -236,11 +239,10 @@ class OriginClient:
         return self._in_order(answers)
 
     def _limit_in(self, found: Any) -> Failure | None:
-        """Return the rate limit error in a response body, if the error applies to the
-        whole HTTP request. Otherwise return None.
+        """Return the error if the whole HTTP request was rate-limited, or else None.
 
-        Proxies send such an error as a bare error object, or in a JSON-RPC response
-        without the request's id.
+        `found` is the parsed response body. Proxies send a rate limit error either as a
+        bare error object or as a JSON-RPC response without the request's id.
         """
         if not isinstance(found, Mapping) or "result" in found:
             return None
@@ -371,10 +373,11 @@ def has_restarted(url: str, since_s: float) -> bool:
     """Return whether the local server at `url` started after the Unix time `since_s`.
 
     A restarted dev chain is a new chain on the same port, so responses cached before
-    the restart would be wrong. A remote node is assumed to always serve the same chain,
-    so the result for it is False. The result is also False if nothing listens on the
-    port. It is True if another user owns the server, because then its start time is
-    unknown.
+    the restart would be wrong. Special cases:
+
+    - A remote server gives False, because it is assumed to always serve the same chain.
+    - A port without a listener gives False.
+    - Another user's server gives True, because its start time is unknown.
     """
     parts = urlsplit(url)
     if not _is_here(parts.hostname or ""):

@@ -36,18 +36,18 @@ RANGE_LIMIT_WORDS = (
 """Phrases in the errors of nodes that limit the size of a log query."""
 JOINED = ("gasUsedRatio", "blobGasUsedRatio", "reward")
 OVERLAPPING = ("baseFeePerGas", "baseFeePerBlobGas")
-"""The `eth_feeHistory` fields whose lists have an extra entry for the block after the
-requested range.
+"""The `eth_feeHistory` fields that have one more entry than the number of requested
+blocks. The extra entry describes the next block.
 """
 
 
 async def logs_before(
     ask: Ask, forked: int, request: Mapping[str, Any], head: int
 ) -> tuple[list[Any], bool]:
-    """Fetch the matching logs up to the forked block from the upstream node.
+    """Fetch logs from the upstream node, for blocks up to the fork point.
 
-    Return the logs, and whether they cover the whole requested range. `head` is the
-    default for a missing `fromBlock` or `toBlock`.
+    Return the logs that match `request`, and whether they cover the whole requested
+    block range. A missing `fromBlock` or `toBlock` defaults to the height `head`.
     """
     if request.get("blockHash") is not None:
         return await ask("eth_getLogs", [dict(request)]), True
@@ -240,7 +240,9 @@ class ForkHistory:
             raise server_error(str(error)) from None
 
     def _remember(self, name: str, request: Mapping[str, Any]) -> None:
-        """Store a filter's criteria, which may cover blocks from before the fork."""
+        """Store a log filter's criteria. They are needed later to fetch the matching
+        logs from before the fork.
+        """
         self._filters[name] = request
         if len(self._filters) > MAX_FILTERS:
             del self._filters[next(iter(self._filters))]
@@ -260,8 +262,8 @@ class ForkHistory:
             found, is_all = await logs_before(ask, origin.number, params[0], head)
             if is_all or not found:
                 return found if is_all else LOCAL
-            # Both ranges include the forked block, but no log appears twice: the local
-            # chain stores no logs for that block.
+            # The local query and the upstream query both include the forked block. No
+            # log appears twice, because the local chain stores no logs for that block.
             own = {**params[0], "fromBlock": hex(origin.number)}
             return found + await handler([own])
         if name == "eth_getFilterLogs" and params and params[0] in self._filters:

@@ -319,7 +319,9 @@ def _bytes(text: str) -> bytes:
 
 
 ANY_BLOCK = -1
-"""The block number under which block-independent responses are cached."""
+"""A placeholder block number for the cache. It is used for responses that do not depend
+on a block, such as the chain id.
+"""
 DEFAULT_BASE_FEE = 10**9
 """The base fee assumed for an upstream block that has none."""
 MAX_UINT64 = 2**64 - 1
@@ -393,8 +395,11 @@ class Origin:
         return number
 
     def _may_be_another(self) -> bool:
-        """Return whether the upstream node runs on this machine and was restarted after
-        the cache was written. If so, it may now serve a different chain.
+        """Return whether the upstream node may now serve a different chain than the
+        cached one.
+
+        The result is True for a node on this machine that was restarted after the cache
+        was written.
         """
         since_s = self._cache.written_s
         return since_s > 0 and has_restarted(self.client.settings.url, since_s)
@@ -436,9 +441,10 @@ class Origin:
             return stand_in(block)
 
     def _find_replay(self, transaction: str) -> int:
-        """Fetch the transactions to replay in order to fork right after `transaction`.
+        """Prepare a fork that starts right after `transaction`.
 
-        Return the number of the block before the one that contains `transaction`.
+        Fetch the transactions that must be replayed from its block. Return the number
+        of that block's parent.
         """
         if self._may_be_another():
             self._cache.forget()
@@ -464,10 +470,11 @@ class Origin:
         return theirs.number - 1
 
     def replayed(self, executor: DevExecutor) -> Sealed | None:
-        """For a fork that starts at a transaction, re-execute the upstream block up to
-        that transaction and return the result. For other forks, return None.
+        """Replay the upstream block up to the transaction at which the fork starts.
 
-        The executor is left with the upstream's chain id. Raises RemoteFailed.
+        Return the resulting block, or None if the fork does not start at a transaction.
+        A replay sets the executor's chain id to that of the upstream chain. Raises
+        RemoteFailed.
         """
         if self._replay is None:
             return None
@@ -481,11 +488,13 @@ class Origin:
         return self._replay.run(executor, self.header)
 
     def hardfork(self) -> Hardfork:
-        """Return Osaka if the upstream supports the CLZ opcode, and otherwise Prague.
+        """Guess the upstream chain's hard fork by testing for Osaka's CLZ opcode.
 
-        Prague can run the contracts of all earlier hard forks. If the cache has this
-        block's state but no result of the CLZ test, Prague is assumed, so that a cached
-        run needs no network.
+        Return Osaka if the opcode works, and otherwise Prague. Prague can run the
+        contracts of all earlier hard forks.
+
+        The cache may hold the forked block's state but no test result. In that case
+        Prague is assumed, so that a cached run needs no network.
         """
         question: Question = "eth_call", [{"data": CLZ_OF_ONE}, hex(self.number)]
         [kept] = self._cache.find(self.number, [question])
@@ -558,7 +567,7 @@ class Origin:
         return self._known(zip(questions, answers, strict=True))
 
     def remembered(self) -> Known:
-        """Return the forked block's state as far as it is already in the disk cache."""
+        """Return the part of the forked block's state that is in the disk cache."""
         return self._known(self._cache.all(self.number, STATE_METHODS))
 
     def _known(self, answers: Any) -> Known:
@@ -647,10 +656,9 @@ def _hash(text: str) -> Hash32:
 
 
 def _number_ahead(block: Mapping[str, Any]) -> int:
-    """Return the difference between `block.number` as contracts see it and the block's
-    real number.
+    """Return the offset from a block's real number to Solidity's `block.number`.
 
-    On Arbitrum, contracts see the L1 block number. On other chains the difference is 0.
+    The offset is 0 except on Arbitrum, where `block.number` is the L1 block number.
     """
     below = block.get("l1BlockNumber")
     return 0 if below is None else int(below, 16) - int(block["number"], 16)

@@ -1,21 +1,16 @@
 """Reverts a dev chain: snapshots, rollback, reset, and checkpoints for tests.
 
-    number = await snapshots.snapshot()
-    await snapshots.revert(number)
+There are two ways to return to an earlier state:
 
-    kept = await checkpoints.keep()
-    ...  # anything, even anvil_reset
-    await checkpoints.restore(kept)
-
-A snapshot can be restored only while its state still exists. A reset, a rollback, a
-reorg or a revert to an older snapshot can destroy that state. A checkpoint survives
-these operations: every change to the chain (a `Step`) is recorded, and restoring a
-checkpoint replays the changes that were undone.
+- `Snapshots` implements `evm_snapshot` and `evm_revert`. A reset, a rollback, a reorg
+  or a revert to an older snapshot can invalidate a snapshot.
+- `Checkpoints` saves states that survive all of those operations. It records every
+  change to the chain. Restoring a checkpoint replays the changes that were undone.
 
 Blocks can also be replayed on a different state. pytest may set up a shared fixture in
 the middle of a test, so the fixture's blocks come after the test's blocks. Undoing the
-test removes both. The fixture's blocks are then mined again with the same transactions,
-numbers and timestamps.
+test removes both sets of blocks. The fixture's blocks are then mined again with the
+same transactions, numbers and timestamps.
 """
 
 from collections.abc import Mapping, Sequence
@@ -51,7 +46,9 @@ MAX_GAS = 2**53 - 1
 MAX_BYTES = 2**30
 MAX_MS = 600_000
 MAX_EMPTY = 1_000
-"""Maximum number of empty blocks mined to give a replayed block its original number."""
+"""Maximum number of empty blocks to mine before a replayed block. The empty blocks fill
+the gap, so that the replayed block keeps its original number.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +115,9 @@ class Snapshots:
             return True
 
     def set_as(self, found: Snapshot) -> None:
-        """Restore a snapshot's settings and pool, but not its accounts or blocks."""
+        """Restore the settings and the transaction pool from a snapshot. Accounts and
+        blocks are not restored.
+        """
         chain, chain_id = self.chain, found.environment.chain_id
         if chain_id != chain.chain_id:
             chain.do(("chain_id", chain_id))
@@ -206,8 +205,8 @@ class Checkpoints:
         self._first = self._chain.place
         self._newest: _Made | None = None
         self._left: tuple[ChainPosition, _Made | None] = self._first, None
-        """The saved values of `_first` and `_newest` from before a reset switched to
-        another fork. They are restored when the chain switches back.
+        """A backup of the change history (`_first` and `_newest`). It is saved when a
+        reset switches to another fork, and restored when the chain switches back.
         """
         self._chain.on_step.subscribe(self._remember)
 
@@ -220,7 +219,8 @@ class Checkpoints:
         while newest and newest.place.mark > place.mark:
             newest = newest.before
         if kind == "chain_id" and newest and newest.step[0] == kind:
-            newest = newest.before  # Only the last chain id change matters.
+            # Of two consecutive chain id changes, keep only the later one.
+            newest = newest.before
         if kind != "rewind":
             depth = newest.depth + 1 if newest else 1
             newest = _Made(newest, step, place, depth)
@@ -273,7 +273,7 @@ class Checkpoints:
                 ) from error
             self._snapshots.set_as(kept.now)
             self._snapshots.kept = dict(kept.numbered)
-        # Reuse the checkpoint's list of changes, which the replay reproduced.
+        # The chain is back at the checkpoint, so adopt the checkpoint's change history.
         self._newest = kept.newest
 
     async def _replay(self, place: ChainPosition, steps: Sequence[Step]) -> None:
@@ -288,8 +288,9 @@ class Checkpoints:
 
 
 def _parted(now: _Made | None, then: _Made | None) -> tuple[_Made | None, list[Step]]:
-    """Compare two linked lists of chain changes. Return their last shared entry, and
-    the changes that follow that entry in the list `then`.
+    """Find the point at which the change histories `now` and `then` diverge.
+
+    Return their last shared entry, and the later changes that only `then` contains.
     """
     lost: list[Step] = []
     while now is not then:
@@ -397,8 +398,10 @@ async def _add(
 def _nonces_before(
     chain: MiningChain, raws: Sequence[bytes]
 ) -> dict[Address, AccountOverride]:
-    """Return overrides that raise each sender's nonce to that of its first transaction
-    in `raws`. The nonce is too low if the sender's earlier transactions were undone.
+    """Return the nonce overrides that are needed to replay the transactions `raws`.
+
+    A sender's nonce is too low if its earlier transactions were undone. The override
+    raises the nonce to match the sender's first transaction in `raws`.
     """
     first: dict[Address, int] = {}
     for info in chain.executor.recover(raws):

@@ -39,8 +39,8 @@ REFUSALS = (
     TypeError,
     ValueError,
 )
-"""The exceptions that replaying a journal line can raise if the line is corrupt or
-belongs to another chain.
+"""The exceptions that indicate a bad journal line during replay. The line is either
+corrupt or from another chain.
 """
 
 
@@ -128,9 +128,10 @@ class Journal:
 
     @property
     def number_ahead(self) -> int | None:
-        """The offset that the saved fork adds to `block.number` as contracts see it.
+        """The saved offset from a block's real number to Solidity's `block.number`.
 
-        It is 0 if the journal does not record an offset, and None for a new chain.
+        Forks of Arbitrum need this offset. It is 0 if the journal records no offset,
+        and None if no chain is saved yet.
         """
         if not self._steps:
             return None

@@ -27,7 +27,9 @@ SPELLINGS = {
     for name, (code, _) in OPCODES.items()
     for spelling in (name, f"opcode {code:#x} not defined")
 }
-"""Maps each way in which an opcode trace may name an opcode to its key in OPCODES."""
+"""Maps an opcode's label in a trace to its key in OPCODES. The label is either the
+opcode's name or a text such as "opcode 0x1e not defined".
+"""
 LATER_PRECOMPILES = {
     f"0x{at:040x}": (name, fork)
     for prefix, fork in (
@@ -49,11 +51,11 @@ def has_invalid_opcode(call: Mapping[str, Any]) -> bool:
 def hints(
     fork: Hardfork, call: Mapping[str, Any], steps: Sequence[Mapping[str, Any]]
 ) -> tuple[str, ...]:
-    """Return a hint for each opcode or precompile that a call used but that does not
-    exist in the hard fork `fork`.
+    """Return hints about opcodes and precompiles that need a later hard fork.
 
-    `call` is the callTracer result. `steps` is the opcode-level trace, and may be
-    empty.
+    There is one hint for each such feature that the traced call used. `fork` is the
+    chain's hard fork, and `call` is the callTracer result. `steps` is the opcode-level
+    trace, and may be empty.
     """
     used = {}
     for step in steps:

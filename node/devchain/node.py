@@ -117,7 +117,8 @@ class DevSettings:
     gas_limit: int = GAS_LIMIT
     """The block gas limit. By default, a fork keeps the upstream's limit."""
     hardfork: str | None = None
-    """The hard fork's name. None selects osaka, or the forked block's rules on a fork.
+    """The hard fork's name. None selects "osaka". On a forked chain, None selects the
+    hard fork of the upstream block.
     """
     code_size_limit: int = MAX_CODE_BYTES
     """Maximum size of a contract's code in bytes. Creation code may be twice as large.
@@ -251,10 +252,11 @@ class DevNode:
             print_traces(self.chain, self.report.explainer, settings.sources)
 
     def _add_forking(self, settings: DevSettings) -> None:
-        """Register the `anvil_reset` method.
+        """Register the `anvil_reset` method, which can turn the chain into a fork.
 
-        The handlers that forward requests to an upstream node slow down every request,
-        so they are installed only when the chain becomes a fork.
+        A fork needs handlers that forward requests to the upstream node. Those handlers
+        slow down every request, so they are installed only when the chain becomes a
+        fork.
         """
         self._has_history = False
 

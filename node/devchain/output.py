@@ -56,14 +56,16 @@ class Explained(NamedTuple):
     line: str | None = None
     """The source line at which the failure began, if the source is known."""
     hints: tuple[str, ...] = ()
-    """Hints about features of later hard forks that the transaction tried to use."""
+    """A hint for each opcode or precompile that failed because it needs a later hard
+    fork.
+    """
 
 
 class Traced(NamedTuple):
     """The trace of a mined transaction or of a call."""
 
     digest: Hash32
-    """The hash of the block whose state contains the called contracts."""
+    """The hash of the block from whose state the contracts' code is read."""
     calls: Mapping[str, Any]
     """The result of callTracer."""
     steps: Sequence[Mapping[str, Any]] | None
@@ -119,10 +121,10 @@ class Explainer:
         return bool(self._sources)
 
     def _look(self, step: Step) -> None:
-        """Set `self.prints` if a new block or state edit contains the console.log
-        address.
+        """Set `self.prints` if new contract code may use console.log.
 
-        While `self.prints` is False, no contract can print, so successful transactions
+        Such code contains the console.log address, so this method searches new blocks
+        and state edits for that address. Until it is found, successful transactions
         need not be traced for console output.
         """
         kind, content = step
@@ -447,8 +449,8 @@ class ExplainedCalls:
         return run
 
     async def _tell(self, name: str, raw: Any) -> tuple[str, ...]:
-        """Trace and log a call. Return hints about features that it used but that need
-        a later hard fork.
+        """Trace and log a call. Return a hint for each opcode or precompile in the call
+        that needs a later hard fork.
         """
         params = Params(raw, 4)
         request = params.object(0)

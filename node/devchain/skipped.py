@@ -54,8 +54,9 @@ class SkippedBlocks:
         return number if is_inside and digest.startswith(self._prefix) else None
 
     def recent_digests(self) -> list[Hash32]:
-        """Return the hashes of the latest skipped blocks, oldest first, as far back as
-        the BLOCKHASH opcode can read.
+        """Return the hashes of the last VISIBLE_HASHES skipped blocks, oldest first.
+
+        The BLOCKHASH opcode cannot read older hashes.
         """
         first = max(self.parent.number, self.last - VISIBLE_HASHES) + 1
         earlier = map(self._digest, range(first, self.last))

@@ -166,8 +166,8 @@ class Contracts:
     ) -> None:
         """Identify contracts by looking up their bytecode in `sources`.
 
-        `codes` maps addresses to bytecode. `published` holds extra ABIs by contract
-        name, which are used if no ABI in `sources` can decode some data.
+        `codes` maps addresses to bytecode. `published` maps contract names to fallback
+        ABIs. The ABIs in `sources` take precedence over them.
         """
         self._sources = sources
         self.names: dict[Address, str] = {}
@@ -187,8 +187,10 @@ class Contracts:
         return self.names.get(at) or to_checksum_address(at)
 
     def interfaces(self, at: Address | None) -> Iterator[Interface]:
-        """Yield the ABI decoders to try for the address `at`: first the one for that
-        contract, then one that merges the ABIs of all contracts.
+        """Yield the ABI decoders to try for the contract at the address `at`.
+
+        The contract's own decoder comes first. It is followed by a decoder for the
+        merged ABIs of all contracts.
         """
         if at in self._own:
             yield self._own[at]
@@ -269,8 +271,10 @@ class _Printer:
         return f"✗ {text}"
 
     def _first(self, at: Address | None, method: str, *data: Any) -> str | None:
-        """Decode `data` with each ABI decoder for the contract `at`, and return the
-        first result that is not None. `method` names the decoder's method to call.
+        """Try each ABI decoder for the address `at`; return the first decoded text.
+
+        `method` names the decoder method to call with `data`. Return None if no decoder
+        succeeds.
         """
         for interface in self._contracts.interfaces(at):
             found: str | None = getattr(interface, method)(*data)
@@ -282,7 +286,7 @@ class _Printer:
         known = self._contracts.creating(data)
         at = address_of(call["to"]) if call.get("to") else None
         name, values = "contract", None
-        if at in self._contracts.names:  # Its runtime code matches a known contract.
+        if at in self._contracts.names:  # The deployed code matches a known contract.
             name = self._contracts.names[at]
         if known is not None:
             interface = Interface(known.abi, self._contracts.name)

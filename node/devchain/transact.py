@@ -107,8 +107,9 @@ class AnySenderMethods:
         """Choose a gas limit for `call`. Return the updated call and its outcome.
 
         With automine, the call gets the maximum gas. Without automine, several
-        transactions must fit into one block, so the call gets a smaller limit that
-        gives the same outcome. This method blocks. Raises RpcError if the call fails.
+        transactions must fit into one block. The call then gets a smaller limit,
+        provided that its outcome stays the same. This method does blocking work. Raises
+        RpcError if the call fails.
         """
         call = replace(call, gas=min(call.gas, view.scratch(env).max_gas))
         ample = _outcome(view, call, env, {})

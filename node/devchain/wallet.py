@@ -259,8 +259,8 @@ class WalletMethods:
         """
         sender = parse_address(self._with_sender(request)["from"], "from")
         if not self._is_impersonated(sender):
-            # Raise now if the sender's key is unknown, before any error about funds or
-            # gas.
+            # Look up the sender's key now. An unknown sender is then reported as such,
+            # instead of causing an error about funds or gas.
             self._key(sender)
             has_blobs = request.get("blobs") is not None
             if self._chain.has_blobs and request.get(HASHES) and not has_blobs:

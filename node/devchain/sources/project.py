@@ -43,8 +43,8 @@ from chandlery.node.execution.calls import ERROR, PANIC
 from chandlery.node.primitives.keccak import keccak256
 
 LAST_STEPS = 1000
-"""Maximum number of executed instructions that are searched, backward from a failure,
-to find the failing source line.
+"""Maximum number of executed instructions to search for a failure's source line. The
+search goes backward from the failure.
 """
 KNOWN_CODES = 1_000
 INDEX_FILE_KEYS = frozenset({"source_id_to_path", "buildInfo"})
@@ -66,9 +66,9 @@ class Sources:
         self._errors: Interface | None = None
         self._more = Interface(())
         self.more_errors: Callable[[], Interface] | None = None
-        """An optional function that returns more custom error definitions, such as
-        those of a whole project. It is called only if no known contract defines an
-        error.
+        """An optional function that returns additional custom error definitions, such
+        as those of a whole project. It is a fallback for revert data that no known
+        contract can decode.
         """
         self.of = lru_cache(KNOWN_CODES)(self._of)
         """Returns the source map of the contract with the given code, or None."""
@@ -86,8 +86,8 @@ class Sources:
         return found
 
     def add(self, contracts: Iterable[Compiled]) -> None:
-        """Add compiled contracts. If a contract is already known, keep the version
-        whose source map covers more files.
+        """Add compiled contracts. If a contract is added twice, keep the copy whose
+        source map covers more files.
         """
         for made in contracts:
             key = made.path, made.name, made.runtime
@@ -150,10 +150,10 @@ class Sources:
     def line_of(
         self, code: bytes, counters: Sequence[int], output: bytes = b""
     ) -> str | None:
-        """Describe the source line at which the contract with `code` failed.
+        """Describe the source line at which a call failed, or return None.
 
-        `counters` are its last program counters, newest first, and `output` is its
-        revert data.
+        `code` is the contract's bytecode, and `output` is the call's revert data.
+        `counters` are the last executed program counters, newest first.
         """
         known = self.of(code)
         return known.describe(counters, output) if known else None
@@ -363,8 +363,9 @@ class Project:
                 yield from self._compiled_vyper(sources)
                 return
             outputs = list(files.get(f"{own}.json", ()))
-            # On the second pass, also read other JSON files: output from running a
-            # compiler by hand may have any file name.
+            # On the second search, also read JSON files that are not named after the
+            # contract. A user who runs the compiler by hand may choose any output file
+            # name.
             if again:
                 outputs += filter(_is_output, chain.from_iterable(files.values()))
             known = [*self.sources.contracts, *chain.from_iterable(map(_read, outputs))]

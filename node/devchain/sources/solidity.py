@@ -95,9 +95,12 @@ def unclear_counters(
 ) -> frozenset[int]:
     """Return the program counters whose source positions are unreliable.
 
-    They belong to compiler-generated helper functions, or to basic blocks that several
-    statements share. `jumps` holds each instruction's jump type from the source map.
-    `helpers` holds the program counters that map to a whole contract.
+    A position is unreliable inside a compiler-generated helper function, and inside a
+    basic block that several statements share.
+
+    `jumps` holds each instruction's jump type from the source map. `helpers` holds the
+    program counters of generated code, which the source map attributes to a whole
+    contract.
     """
     blocks, entries = _blocks(instructions, jumps)
     unclear, is_helper = set(), False
@@ -172,8 +175,8 @@ MAX_DEPTH = 500
 HARDHAT_PROJECT = "project/"
 """The path prefix under which Hardhat 3 compiles a project's own files."""
 PUSH20 = 0x73
-"""In compiled code, a PUSH20 or PUSH32 of zeros reserves space for a library address or
-an immutable variable, which is filled in later.
+"""The PUSH20 opcode. The compiler emits a PUSH20 of zeros as a placeholder for a
+library address, and a PUSH32 of zeros for an immutable variable.
 """
 PLACEHOLDER = re.compile(r"__.{36}__")
 """Matches the placeholder for the address of an unlinked library."""
@@ -234,7 +237,7 @@ class _Source:
         return [*ends, len(self.content)]
 
     def statement_at(self, position: int) -> tuple[int, int]:
-        """Return the start and end of the statement that contains a position."""
+        """Return the start and end of the statement at the byte offset `position`."""
         at = min(bisect_right(self._ends, position), len(self._ends) - 1)
         begun = BLANK.match(self.content, self._ends[at - 1])
         return begun.end() if begun else position, self._ends[at]
@@ -440,8 +443,9 @@ class _Failures:
     ) -> bool:
         """Return whether a statement other than `found` may have caused the failure.
 
-        `said` lists the statements that could produce the revert data. The result is
-        True if the last conditional jump belongs to another one of these statements.
+        `said` lists all statements that could produce the revert data. The result is
+        True if the last conditional jump is in one of those statements, but not in
+        `found`.
         """
         steps = [self._code[at] for at in counters]
         decisions = (at for at, step in enumerate(steps) if step.code.opcode == JUMPI)
@@ -506,8 +510,10 @@ class _Failures:
         ]
 
     def _words(self, output: bytes) -> re.Pattern[bytes] | None:
-        """Return a regex for the source text of statements that could revert with the
-        data `output`, or None if the data gives no clue.
+        """Return a regex that finds the source of the revert data `output`.
+
+        The regex matches the revert reason, the custom error's name, or code that can
+        cause the panic. Return None if the revert data gives no clue.
         """
         if output.startswith(PANIC):
             return REASONS.get(int.from_bytes(output[len(PANIC) :], "big"))
@@ -525,8 +531,9 @@ class _Failures:
     # -- finding the failed statement from the executed instructions
 
     def _ran(self, counters: Sequence[int]) -> SourceRange:
-        """Return the source range that was executed last in the innermost function that
-        the user wrote. Compiler-generated helpers are skipped. Raises _Ambiguous.
+        """Return the source range of the last user-written code before the failure.
+
+        Compiler-generated helper functions are skipped. Raises _Ambiguous.
         """
         for steps, call in self._functions(counters):
             entry = steps[-1].place
@@ -539,9 +546,10 @@ class _Failures:
         raise _Ambiguous
 
     def _is_call_of(self, call: SourceRange, function: SourceRange) -> bool:
-        """Return whether the source range `call` can be a call of `function`.
+        """Return whether the source code at `call` could be calling `function`.
 
-        It can if its statement contains the function's name or is a modifier's `_;`.
+        The calling statement must contain the function's name, or be the `_;` of a
+        modifier. If the check is not possible, the result is True.
         """
         name = FUNCTION.match(self._text(function))
         asked = self._text(self._statement(call))
@@ -551,11 +559,11 @@ class _Failures:
     def _functions(
         self, counters: Sequence[int]
     ) -> Iterator[tuple[list[Placed], Placed | None]]:
-        """Yield the internal functions that were still running at the failure,
-        innermost first.
+        """Yield the stack of internal functions at the failure, innermost first.
 
-        Each item holds the function's executed instructions, newest first, and the jump
-        instruction that called the function.
+        Each item is a pair. The first element lists the function's executed
+        instructions, newest first. The second is the jump instruction that called the
+        function.
         """
         steps: list[Placed] = []
         ended = 0
@@ -587,16 +595,19 @@ class _Failures:
         return found
 
     def _is_own(self, step: Placed) -> bool:
-        """Return whether an instruction's source range reliably shows which statement
-        was executing. That holds inside function bodies, except for constants.
+        """Return whether an instruction's source range can be trusted to identify the
+        running statement.
+
+        The instruction must be inside a function body and must not push a constant.
         """
         return self._is_inside(step.place) and not step.is_constant
 
     def _own(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
-        """Return the source range of the instruction `steps[at]`, or None if that range
-        does not show which statement was executing.
+        """Return the source range of the instruction `steps[at]`, or None if the range
+        is unreliable.
 
-        Raises _Ambiguous for a conditional jump whose statement cannot be identified.
+        Raises _Ambiguous if the instruction is a conditional jump from an unknown
+        statement.
         """
         step = steps[at]
         if self._is_own(step):
@@ -610,9 +621,9 @@ class _Failures:
         raise _Ambiguous
 
     def _compared(self, steps: Sequence[Placed], at: int) -> SourceRange | None:
-        """Return the source range of the condition that the JUMPI at `steps[at]` tests.
+        """Return the source range of the condition of the JUMPI at `steps[at]`.
 
-        Return None unless that condition can make a statement fail.
+        Return None if the condition is not part of a check such as `require`.
         """
         for each in steps[at + 2 :]:  # Skip the JUMPI and the PUSH of its target.
             if each.code.opcode != ISZERO or self._is_inside(each.place):
@@ -622,11 +633,11 @@ class _Failures:
         return None
 
     def _demand(self, place: SourceRange) -> SourceRange | None:
-        """If `place` is in a statement like `bool ok = ...`, return the source range of
-        the matching `require(ok)`.
+        """Find the `require(ok)` that belongs to a statement like `bool ok = ...`.
 
-        Return None if there is no such check, or if the variable is also used
-        elsewhere.
+        `place` is a source range in the assignment. Return the source range of the
+        `require`. Return None if there is no such `require`, or if the variable has
+        other uses.
         """
         whole, source = self._statement(place), self._files.get(place.file)
         name = TRUTH.match(self._text(whole))
@@ -660,12 +671,15 @@ class _Failures:
     def _before_jump(
         self, steps: Sequence[Placed], at: int, found: SourceRange
     ) -> SourceRange | None:
-        """Check the suspected source range `found` against the jump that led to the
-        JUMPDEST at `steps[at]`.
+        """Check whether the failure really belongs to the source range `found`.
 
-        Return `found` if it is consistent with the jump. If another statement made the
-        jump, return that statement's range, or None if the jump has no usable range.
-        Raises _Ambiguous if several statements are possible.
+        The optimizer may have merged code from several statements at the JUMPDEST
+        `steps[at]`. So this method examines the jump that led there:
+
+        - If the jump is consistent with `found`, return `found`.
+        - If the jump is in another statement, return that statement's range.
+        - If the jump has no usable source range, return None.
+        - If several statements are possible, raise _Ambiguous.
         """
         label, *earlier = steps[at:]
         if self._has_one_way(label):
@@ -702,7 +716,10 @@ class _Failures:
 
     @cached_property
     def _jumpers(self) -> Mapping[int, Sequence[Placed]]:
-        """Maps each pushed value, such as a label, to the instructions that push it."""
+        """The contract's PUSH instructions, grouped by the value that they push.
+
+        Looking up a JUMPDEST's offset gives the places that may jump to it.
+        """
         found = defaultdict(list)
         for each in self._code.values():
             if each.code.size:
@@ -712,8 +729,8 @@ class _Failures:
 
 CREATION_KEYS = ("bytecode", "bin", "deploymentBytecode")
 RUNTIME_KEYS = ("deployedBytecode", "bin-runtime", "runtimeBytecode")
-"""The JSON keys under which an artifact stores its bytecode. The three variants are
-used by Foundry and Hardhat, by `solc --combined-json`, and by Ape.
+"""The JSON keys under which an artifact stores its bytecode. Foundry and Hardhat use
+the first key, `solc --combined-json` uses the second, and Ape uses the third.
 """
 
 
@@ -970,8 +987,9 @@ def is_artifact(document: object) -> bool:
 
 
 def _hardhats(document: Mapping[str, Any], near: Path, made: Compiled) -> Compiled:
-    """Return a copy of the contract `made` whose source map is loaded on first use from
-    Hardhat's build-info file.
+    """Return a copy of the contract `made` with a lazily loaded source map.
+
+    The source map comes from Hardhat's build-info file.
     """
 
     def whole() -> Compiled:

@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 
 REVERT_SEARCH_STEPS = 16
-"""Number of executed instructions to search, backward from a revert, for the check that
-failed. The revert itself does not identify the check, because all checks jump to the
-same revert code.
+"""Number of executed instructions before a revert to search for the failed check.
+
+All checks in a contract jump to the same REVERT instruction, so that instruction does
+not identify the check.
 """
 CHOICE = re.compile(r"(?:if|elif|for|while|require|assert)\b")
 """Matches the keyword that begins a branching statement."""
@@ -25,8 +26,8 @@ REFUSALS = frozenset({0xFD, 0xFE})
 MAX_PARENTS = 5
 """Maximum number of folders above an artifact that are searched for source files."""
 MIN_CODE_BYTES = 8
-"""Bytecode of at least this size matches deployed code that merely starts with it.
-Shorter bytecode must match the deployed code exactly.
+"""Minimum size of compiled bytecode for prefix matching. Deployed code matches if it
+starts with the compiled bytecode. Below this size, the two must be identical.
 """
 
 
@@ -66,8 +67,8 @@ class SourceMap:
     lines: Mapping[int, int]
     """Maps each program counter to its 1-based source line."""
     failures: Mapping[int, str]
-    """Maps a program counter to the compiler's description of the check that fails
-    there.
+    """Maps the program counter of each runtime check to the compiler's name for the
+    kind of failure.
     """
     text: tuple[str, ...]
     """The lines of the source file; empty if it cannot be read."""
@@ -76,12 +77,14 @@ class SourceMap:
     files: Mapping[int, SourceFile] = field(default_factory=dict)
     """Maps a program counter to its source file. Unlisted counters are in `path`."""
     headers: frozenset[int] = frozenset()
-    """The program counters that map to a whole definition instead of a statement."""
+    """The program counters that map to a whole definition, such as a function, instead
+    of to a single statement.
+    """
     gaps: tuple[tuple[int, int], ...] = ()
     """The (start, end) byte ranges that deployment or linking fills in."""
     branches: Mapping[int, tuple[int, int]] = field(default_factory=dict)
-    """Maps the program counter of a conditional jump to a pair: the source column of
-    the branching statement, and the jump's destination.
+    """Maps the program counter of each conditional jump to (source column, jump
+    destination). The column is that of the `if`, loop or check that contains the jump.
     """
     find_failure: "FindFailure | None" = None
     """An optional function that finds the failing source line. It is used for Solidity,
@@ -132,16 +135,18 @@ class SourceMap:
             return None
         mapped = counter if counter in self.lines else self._before(counter)
         if mapped is None or mapped not in counters:
-            return None  # The nearest mapped instruction is in another function.
+            # The nearest instruction with a source line was not executed, so its line
+            # would mislead.
+            return None
         kind = self.failures.get(counter, "")
         return _shown(self.file_at(mapped), self.lines[mapped], kind)
 
     def _origin(self, counters: Sequence[int]) -> int | None:
-        """Return the program counter that best explains a failure.
+        """Return the program counter that best explains a failure, or None.
 
-        That is the last executed instruction that the compiler lists as a check in
-        `failures`. If that list does not apply, it is the last executed instruction
-        that belongs to a statement.
+        After a REVERT or INVALID, choose the last executed check that is listed in
+        `self.failures`. For other failures, or if `self.failures` is empty, choose the
+        last executed instruction that belongs to a statement.
         """
         is_refusal = bool(counters) and self.runtime[counters[0]] in REFUSALS
         if self.failures and is_refusal:
@@ -153,14 +158,17 @@ class SourceMap:
         return next(marked, self._whole(counters))
 
     def _whole(self, counters: Sequence[int]) -> int | None:
-        """Return the last instruction that maps to a function's header.
+        """Return the last executed program counter that maps to a function's header.
 
-        A call fails there if the function is not payable or its arguments are invalid.
+        A call fails in the header if its arguments are invalid, or if it sends ether to
+        a non-payable function.
         """
         return next((at for at in counters if at in self.headers), None)
 
     def _before(self, counter: int) -> int | None:
-        """Return the nearest program counter up to `counter` that has a line."""
+        """Return the nearest program counter at or before `counter` that maps to a
+        source line.
+        """
         return max((at for at in self.lines if at <= counter), default=None)
 
 
@@ -182,8 +190,8 @@ def find_source(name: str, near: Path) -> Path | None:
 
 
 LONGEST_GAP = bytes(20)
-"""Twenty zero bytes, the size of an address. A sequence of at least this many zeros in
-bytecode may be a placeholder that deployment or linking overwrites.
+"""Twenty zero bytes, the size of an address. In compiled bytecode, twenty or more zeros
+may be a placeholder for a library address or an immutable variable.
 """
 
 

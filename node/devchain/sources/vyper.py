@@ -222,8 +222,8 @@ def _code_map(
 def _is_name(text: Sequence[str], line: int, column: int, end: int) -> bool:
     """Return whether a source range consists of just a variable name.
 
-    Such ranges are unreliable. If a variable is read on several lines, the compiler may
-    attribute the first read to the line of the last read.
+    Such ranges are unreliable. If a variable is read on several lines, Vyper's source
+    map may point to the wrong one of those lines.
     """
     return line <= len(text) and text[line - 1][column:end].isidentifier()
 
@@ -231,9 +231,9 @@ def _is_name(text: Sequence[str], line: int, column: int, end: int) -> bool:
 def _headers(spans: Mapping[int, Span]) -> frozenset[int]:
     """Return the program counters that map to a whole definition, not to a statement.
 
-    A definition is a module, the getter of a public variable, or a function. Sometimes
-    no instruction maps to a function's statements, for example if its body is only
-    `return self.x`. Such a function is treated as one statement.
+    A definition is a module, a function, or the getter of a public variable. For a very
+    short function, such as `return self.x`, the source map may point only to the whole
+    function. Such a function counts as a statement, so it is left out of the result.
     """
     tops = {
         (file, line, last) for file, line, last in spans.values() if last > line > 1
@@ -315,7 +315,11 @@ def _compiled(name: str, root: Path) -> dict[str, Any]:
 
 
 def _version() -> str:
-    """Return the compiler's version, or its path and mtime if it is only on PATH."""
+    """Return a string that identifies the installed Vyper compiler.
+
+    The string is the Python package's version. If the package is not installed, it is
+    the path and modification time of the `vyper` program.
+    """
     try:
         return importlib.metadata.version("vyper")
     except importlib.metadata.PackageNotFoundError:
