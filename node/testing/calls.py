@@ -46,8 +46,9 @@ def bind(
             problems.append(f"{title}{_parameter_list(item)}: {error}")
     if not fitting:
         raise ArgumentError("\n".join(problems))
-    # Prefer the overload that treats the most keywords as transaction options. Given
-    # deposit() and deposit(uint256 value), `value=` then means the ether to send.
+    # Prefer the overload that treats the most keywords as transaction options. For
+    # example, a contract may have both deposit() and deposit(uint256 value). Then
+    # `deposit(value=1)` calls deposit() and sends 1 wei.
     most = max(len(bound.options) for bound in fitting)
     first, *others = (bound for bound in fitting if len(bound.options) == most)
     if others:

@@ -45,8 +45,8 @@ if TYPE_CHECKING:
 
 
 MAX_EXPLAINED = 20
-"""Maximum number of failed calls in a test's failure report. The same limit applies to
-the number of blocks whose failed transactions are reported.
+"""Limits the size of a failed test's report. The report lists at most this many failed
+calls, and the failed transactions of at most this many blocks.
 """
 SETTINGS = {field.name for field in fields(DevSettings)}
 ACCEPTED: dict[object, tuple[type, ...]] = {
@@ -211,11 +211,11 @@ class InProcessChain(Deploying):
             raise chain_error(gone)
 
     def isolated(self) -> Isolated:
-        """Return a context manager that undoes all changes made in its block.
+        """Return a context manager that undoes all changes to the chain on exit.
 
-        Even resets are undone. An exception that leaves the block gets a note that
-        lists the failed transactions. On exit, it raises CannotBringBack if the earlier
-        state cannot be restored.
+        Even resets are undone. If the `with` body raises an exception, a note on that
+        exception lists the failed transactions. Exiting raises CannotBringBack if the
+        earlier state cannot be restored.
         """
         return Isolated(self)
 
@@ -277,9 +277,10 @@ class InProcessChain(Deploying):
         return self._checkpoints.steps
 
     def made_by(self, steps: Sequence[Step]) -> list[Made]:
-        """Pair each of the chain's latest changes, `steps`, with its receipts.
+        """Attach the transaction receipts to each block in `steps`.
 
-        The result can be passed to `repeat`.
+        `steps` must be the most recent changes to the chain. Pass the result to
+        `repeat` to replay those changes.
         """
         return made_by(self._node.chain, steps)
 
@@ -294,8 +295,9 @@ class InProcessChain(Deploying):
 
     @property
     def _is_driven(self) -> bool:
-        """Whether the chain can change without a request from this process, because it
-        serves HTTP or mines at an interval.
+        """Whether the chain can change without a request from this process.
+
+        That is possible if the chain serves HTTP or mines blocks at an interval.
         """
         return self._url is not None or self._node.sealer.interval_s > 0
 
@@ -347,7 +349,9 @@ class InProcessChain(Deploying):
             heard.append(explained)
         if explained.failure:
             self.last_failure = explained
-        else:  # Warn only on success: a failure's exception includes the hints.
+        # Issue hard fork hints as warnings only if the call succeeded. A failed call
+        # already has the hints in its exception.
+        else:
             self._hints += explained.hints
         if explained.failure and source in EXPLAINED:
             self._refused.append(_shown(source, explained))
@@ -418,8 +422,11 @@ class InProcessChain(Deploying):
         return found
 
     def _isolate_example(self) -> None:
-        """On the first request of a Hypothesis example, arrange for the chain to be
-        restored when the example ends. One run of a state machine is one example."""
+        """Make sure that the chain is restored after the current Hypothesis example.
+
+        The state is saved when the example makes its first request. In a stateful test,
+        one whole run of the state machine counts as one example.
+        """
         control = sys.modules.get("hypothesis.control")
         if control is None or self._is_in_example:
             return
@@ -430,8 +437,9 @@ class InProcessChain(Deploying):
         def restore() -> None:
             self._is_in_example = False
             if not self.is_closed:
-                # Record the failed transactions before they are undone, because pytest
-                # writes the test's report only after the last Hypothesis example.
+                # Record the failed transactions now, because restoring the chain
+                # removes them. pytest needs them for the test's report, which it writes
+                # after the last Hypothesis example.
                 self._refused += self._background.run(self._failed_in_blocks())
                 self.bring_back(rest)
 

@@ -264,8 +264,9 @@ class Function:
     def _call(self, bound: Bound) -> Any:
         """Run the function with eth_call and decode its result.
 
-        A view or pure function runs on the latest block, but sees any later change to
-        the clock. Any other function runs on the pending block, as a transaction would.
+        A view or pure function runs on the latest block. If the test has moved the
+        clock since that block, the function sees the new time. Any other function runs
+        on the pending block, as a transaction would.
         """
         chain, request = self._chain, self._request(bound)
         block = "latest" if is_view(bound.item) else "pending"
@@ -379,7 +380,8 @@ class Deploying(ABC):
         traced.
         """
         self._libraries: dict[str, list[tuple[Address, str]]] = {}
-        """Maps a library's creation code to each deployment's address and runtime code.
+        """Maps a library's creation code to a list of its deployments. Each deployment
+        is a pair (address, runtime code).
         """
 
     @abstractmethod
@@ -398,8 +400,10 @@ class Deploying(ABC):
 
     @abstractmethod
     def view_overrides(self) -> dict[str, str]:
-        """Return the eth_call block overrides that let a view function see a clock
-        change made since the latest block.
+        """Return the block overrides for an eth_call of a view function.
+
+        If the test has moved the clock since the latest block, the overrides set the
+        new time.
         """
 
     @abstractmethod
@@ -586,8 +590,9 @@ class Deploying(ABC):
             if (failure := _web3_failure(error)) is None:
                 raise
             found = self.reverted(failure, self.last_failure)
-        # No exception was raised. A failing transaction with an explicit gas limit is
-        # mined without an error, so look for one in the new blocks.
+        # The `with` body raised no exception, but a transaction may still have failed.
+        # A transaction with an explicit gas limit is mined even if it fails. So search
+        # the new blocks for a failed transaction.
         if found is None:
             if (failed := self.failed_since(height)) is None:
                 raise AssertionError("nothing reverted")

@@ -127,10 +127,11 @@ class Events:
     def __init__(
         self, entries: Abi, logs: Callable[[Sequence[str] | None], Sequence[Log]]
     ) -> None:
-        """Look up events that are declared in the ABI `entries`.
+        """Create a lookup for the events that the ABI `entries` declares.
 
-        `logs` is a function that fetches logs. It receives the signature hashes of the
-        wanted events, or None to fetch all logs. It may return additional logs.
+        `logs` is a function that fetches logs. Its argument is a list of event
+        signature hashes, or None for all events. The function may also return logs of
+        other events.
         """
         self.__declared = [
             _Declared(item) for item in entries if item.get("type") == "event"

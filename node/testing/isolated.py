@@ -71,17 +71,21 @@ class _Account:
 class Changes:
     """The changes that a shared pytest fixture made to a chain in the middle of a test.
 
-    pytest reuses the fixture in later tests, so its changes must persist. But undoing
-    the test also removes the fixture's blocks, which came after the test's blocks. The
-    fixture's blocks are therefore replayed on the restored state.
+    pytest reuses the fixture in later tests, so the fixture's changes must persist. But
+    undoing the test also removes the fixture's blocks, because they came after the
+    test's blocks. This class therefore replays the fixture's blocks on the restored
+    state.
 
-    The replay fails if a receipt differs, for example because the fixture used a
-    contract that the test deployed. In that case only the fixture's net changes to
-    accounts are applied.
+    The replay fails if a transaction gets a different receipt. For example, the fixture
+    may have used a contract that the test deployed. This class then writes the
+    fixture's net changes directly to the accounts.
     """
 
     def __init__(self, chain: RequestTarget, steps: Sequence[Step]) -> None:
-        """Record `steps`, which must be the latest blocks and edits on the chain."""
+        """Record the changes `steps`, which are mined blocks or direct account updates.
+
+        They must be the most recent changes to `chain`.
+        """
         self._made = chain.made_by(steps)
         self._accounts: dict[str, _Account] = defaultdict(_Account)
         for kind, content in steps:
@@ -135,7 +139,9 @@ class Changes:
 
 
 class Isolated:
-    """The context manager of `chain.isolated()`, which undoes its block's changes."""
+    """The context manager that `chain.isolated()` returns. On exit, it undoes all
+    changes to the chain.
+    """
 
     def __init__(self, chain: Restorable) -> None:
         self._chain = chain
@@ -170,10 +176,10 @@ class Isolated:
 
     @contextlib.contextmanager
     def lasting(self) -> Iterator[None]:
-        """Return a context manager for changes that should persist.
+        """Return a nested context manager whose changes to the chain are permanent.
 
-        Changes made inside it are kept when the enclosing `with chain.isolated()` block
-        is undone.
+        Those changes survive the exit from the enclosing `with chain.isolated()`
+        statement.
         """
         chain, before = self._chain, self._chain.steps
         is_first = self._rest is not None and chain.is_at(self._rest)

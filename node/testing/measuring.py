@@ -34,8 +34,10 @@ FUNCTION = re.compile(
 
 
 class Branch(NamedTuple):
-    """One of the two outcomes of an `if`, a loop condition or a check, for branch
-    coverage. `is_jump` is True for the outcome in which the EVM takes the jump.
+    """One outcome of a condition in a contract, for branch coverage.
+
+    Each `if`, loop or check has two outcomes. `is_jump` is True for the outcome in
+    which the EVM takes the conditional jump.
     """
 
     path: str
@@ -118,8 +120,8 @@ class Recorder:
         self._interfaces: dict[int, Interface] = {}
         self._statements: dict[int, dict[int, Line]] = {}
         self.gas: dict[Row, Counter[int]] = {}
-        """For each function in the gas report, maps an amount of gas to the number of
-        calls that used that amount.
+        """A histogram of gas usage for each contract function. Each histogram maps an
+        amount of gas to a number of calls.
         """
         self.lines: Counter[Line] = Counter()
         """The number of calls that executed each line."""
@@ -232,10 +234,10 @@ class _Maps:
         self._codes: dict[str, bytes] = {}
 
     def name_of(self, call: Mapping[str, Any]) -> str:
-        """Return the called contract's name, or "" if it has no known source.
+        """Return the called contract's name, or "" if its source is unknown.
 
-        If no contract at all has a known source, contracts are named after the hash of
-        their code.
+        If no sources were loaded at all, the name is derived from the hash of the
+        contract's code.
         """
         known = self.of(call)
         if known is None and call["type"].startswith("CREATE"):
@@ -291,17 +293,17 @@ def executed(
 ) -> Iterator[tuple[Mapping[str, Any], set[int]]]:
     """Yield each call in a trace that ran code, with its executed program counters.
 
-    `tree` is the call tree, and `steps` is the opcode trace, which reports only call
-    depths. So each call instruction is matched with the next subcall in `tree`, even if
-    that subcall ran no code.
+    `tree` is the call tree, and `steps` is the opcode trace. The opcode trace does not
+    identify calls; it reports only their depth. So each call instruction is matched
+    with the next subcall in `tree`, even if that subcall ran no code.
 
-    There is one exception, because py-evm omits calls that could not start from `tree`.
-    If a call instruction enters no new frame, but the next subcall did run code, that
-    subcall is left for a later instruction.
+    One case needs care: py-evm's call tree omits calls that could not start. The
+    instruction for such a call enters no new frame. It must not be matched with a
+    subcall that did run code.
     """
     calls = [_Open(tree)]
     caller: _Open | None = None
-    """The call frame whose latest instruction was a call or create opcode, if any."""
+    """The frame that executed a call or create opcode in the previous step, if any."""
     for step in steps:
         depth = step["depth"]
         while len(calls) > depth:

@@ -241,11 +241,11 @@ class Validator:
 
 
 class Link(TcpRelay):
-    """A TCP relay that carries one node's outgoing connection to another node.
+    """A TCP relay for the connection that one node opens to another node.
 
-    Each pair of nodes has two relays, one for each node's outgoing connection. While a
-    link is cut, its connections stay open but carry no data. Restoring the link closes
-    those connections, so that the nodes reconnect.
+    Each pair of nodes has two relays, because either node can open a connection. While
+    a link is cut, its connections stay open but carry no data. Restoring the link
+    closes those connections, so that the nodes reconnect.
     """
 
     open = TcpRelay.start

@@ -50,17 +50,20 @@ ITEM = 4
 
 
 class _Level:
-    """The chain states to restore at the end of one test, class, module or package."""
+    """The saved dev chain states of one pytest scope: a test, class, module or package.
+
+    The states are restored when the scope ends.
+    """
 
     def __init__(self, depth: int) -> None:
         self.depth = depth
         self.isolated: dict[InProcessChain, Isolated] = {}
         self.is_passed_over = False
-        """True while a fixture with a wider scope is being set up."""
+        """True while pytest sets up a fixture that outlives this scope."""
 
     def begin(self) -> None:
-        """Save the state of every open dev chain that this pytest scope has not saved
-        yet.
+        """Save the state of each open dev chain, unless it is already saved for this
+        scope.
         """
         chains = sys.modules.get("chandlery.node.testing.chain")
         for chain in chains.OPEN if chains else ():
@@ -74,8 +77,9 @@ class _Level:
 
     @contextmanager
     def passed_over(self) -> Iterator[None]:
-        """Return a context manager whose changes to dev chains are kept when this
-        pytest scope ends.
+        """Return a context manager for setting up a fixture that outlives this scope.
+
+        The fixture's changes to dev chains are not undone when this scope ends.
         """
         with ExitStack() as lasting:
             for isolated in self.isolated.values():
@@ -118,8 +122,9 @@ class Isolating:
                 if not level.is_passed_over:
                     stack.enter_context(level.passed_over())
             answer = yield
-        # The fixture may have opened new dev chains. Save their state for the fixture's
-        # scope and for all narrower scopes.
+        # The fixture may have opened new dev chains. Save the state of those chains, so
+        # that they are restored at the end of the fixture's scope and of each narrower
+        # scope.
         for level in self._levels.values():
             if level.depth >= depth and not level.is_passed_over:
                 level.begin()
@@ -300,8 +305,8 @@ def pytest_addoption(
         )
         parser.addini("devchain_sources", text, type="paths")
     if any(name.endswith(CONFTEST) for name, _ in pluginmanager.list_name_plugin()):
-        # This plugin was loaded by a conftest.py, so its pytest_load_initial_conftests
-        # hook will not run. Define --fork-url here instead.
+        # Normally the pytest_load_initial_conftests hook defines --fork-url. That hook
+        # does not run if a conftest.py loaded this plugin, so define the option here.
         _claim_fork_url(parser, config.invocation_params.args)
 
 
@@ -317,8 +322,10 @@ def _has_ini_key(config: pytest.Config, name: str) -> bool:
 def pytest_load_initial_conftests(
     parser: pytest.Parser, args: list[str]
 ) -> Generator[None]:
-    """Add the `--fork-url` option last, so that it cannot clash with an option of the
-    same name from another plugin or a conftest.py.
+    """Add the `--fork-url` option after all other options are defined.
+
+    Another plugin or a conftest.py may define an option of the same name. Adding
+    chandlery's option last avoids a conflict.
     """
     __tracebackhide__ = True
     yield
@@ -371,7 +378,8 @@ def _definitions(holder: object) -> Mapping[str, Sequence["pytest.FixtureDef[Any
 def _uses(test: object, name: str) -> bool:
     """Return whether a test uses this plugin's fixture called `name`.
 
-    A fixture of the same name from elsewhere counts only if it requests this one.
+    Another fixture may override that name. The result is then True only if the
+    overriding fixture requests the original fixture.
     """
     for definition in reversed(_definitions(test).get(name, ())):
         if definition.func.__module__ == __name__:
@@ -479,10 +487,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def devchain_session(
     request: pytest.FixtureRequest, _devchains: "ChainCache"
 ) -> "InProcessChain":
-    """The dev chain (InProcessChain), for fixtures with a wider scope than a test.
+    """The dev chain (InProcessChain), for use in class, module or session fixtures.
 
-    Such a fixture's changes last until its scope ends. The chain has the settings of
-    the ini options and of the requesting test's `devchain` mark.
+    A fixture's changes to the chain last until that fixture's scope ends. The chain's
+    settings come from the ini options and from the test's `devchain` mark.
     """
     __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
     marked = getattr(request, "param", {})
@@ -495,8 +503,8 @@ SOURCES: pytest.StashKey[Any] = pytest.StashKey()
 def _settings(config: pytest.Config, marked: Mapping[str, Any]) -> dict[str, Any]:
     """Merge the ini options with the settings of a test's `devchain` mark.
 
-    The mark takes precedence. If it sets `fork_url`, all fork options of the ini file
-    are ignored.
+    The mark takes precedence. If the mark sets `fork_url`, all fork options in the ini
+    file are ignored.
     """
     found = {**_defaults(config), **marked}
     if "fork_url" not in marked:
@@ -538,9 +546,10 @@ def devchain(
 ) -> "InProcessChain":
     """An in-process dev chain (InProcessChain), restored after each test.
 
-    The test starts from the state that fixtures with a wider scope left. Settings come
-    from the `devchain_*` ini options and the closest `devchain` mark, whose keywords
-    are those of DevChain. An unknown setting raises TypeError.
+    The initial state includes the changes made by class, module and session fixtures.
+    Settings come from the `devchain_*` ini options and from the closest `devchain`
+    mark. The mark takes the same keywords as DevChain. An unknown setting raises
+    TypeError.
     """
     __tracebackhide__ = True  # Otherwise --showlocals would print the mnemonic.
     mark = request.node.get_closest_marker("devchain")

@@ -22,10 +22,13 @@ SYNONYMS = {
     "gas required exceeds allowance": "out of gas",
     "Out of stack": "stack limit reached",
 }
-"""Maps error messages from gas estimates and traces to the equivalent entry of HALTS.
+"""Maps alternative wordings of EVM failures to the standard wording in HALTS. Gas
+estimates and traces use the alternative wordings.
 """
 KIND = re.compile(r"^\S+:\d+ \((?P<kind>[^)]*)\) ")
-"""Matches Vyper's name for the kind of failure in a formatted source line."""
+"""Extracts the kind of failure from a Vyper error location, which has the form
+"path:line (kind) source text".
+"""
 REMARK = re.compile(r"(?:#|//)\s*dev:\s*(?P<text>.*)$")
 PANICS = Interface(
     [
@@ -100,8 +103,8 @@ class Reverted(DevChainError):
         self.output = bytes.fromhex(str(self.data or "0x")[2:])
         self.line, self.hints = line, tuple(hints)
         halt = halt_of(self.args[0])
-        # Look for a reason in the source line only if the contract failed deliberately,
-        # with REVERT or INVALID, and not for example by running out of gas.
+        # The source line can explain only a deliberate failure (REVERT or INVALID).
+        # Ignore the line for other failures, such as running out of gas.
         source = line or "" if halt in ("", "invalid opcode") else ""
         kind, remark = KIND.match(source), REMARK.search(source)
         self._remark = remark["text"].strip() if remark else ""
@@ -142,8 +145,9 @@ class Reverted(DevChainError):
     def is_for(self, reason: Reason, arguments: Sequence[Any]) -> bool:
         """Return whether this failure matches the arguments of `chain.reverts`.
 
-        A string must equal the whole reason, a custom error's name, Vyper's name for
-        the failure, or the line's `dev:` comment.
+        A string `reason` must equal one of these: the whole revert reason, the custom
+        error's name, Vyper's name for the kind of failure, or the `dev:` comment on the
+        failing source line.
         """
         if isinstance(reason, int):
             return self.name == "Panic" and self.arguments == (reason,)

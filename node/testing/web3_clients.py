@@ -83,14 +83,15 @@ def _in_order(answers: Any) -> Any:
 
 SEND = "eth_sendTransaction"
 GOSSIP_S = 2.0
-"""Seconds to wait for an account's previous transaction to propagate, when the next one
-is sent to a different node. After that, the previous transaction is assumed lost and
-its nonce is reused.
+"""Seconds to wait for a transaction to propagate between nodes.
+
+The wait happens when an account switches to a different node. If the account's previous
+transaction does not reach that node in time, its nonce is reused.
 """
 
 Submit = Callable[[Any], "Future[Any] | None"]
-"""A function that sends a transaction and returns a future for the response, or None if
-the sender is not one of the network's accounts.
+"""A function that sends a transaction and returns a future for the response. It returns
+None if the sender is not one of the test network's funded accounts.
 """
 
 
@@ -109,7 +110,9 @@ class AccountSigner:
             account.address: ThreadPoolExecutor(1, "signer") for account in accounts
         }
         self._sent: dict[str, tuple[str, int]] = {}
-        """Maps each account to (URL of the node it last sent to, its next nonce)."""
+        """Maps each account to a pair: the URL of the node that received the account's
+        latest transaction, and the account's next nonce.
+        """
 
     def middleware(
         self, url: str
