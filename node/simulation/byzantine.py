@@ -203,8 +203,10 @@ class ByzantineNode:
         return self._sign(ProposalDraft(payload, block, changes, prepares))
 
     def _false_claim(self, message: RoundChangeMessage) -> Message:
-        """Sometimes replace a ROUND_CHANGE with one that claims a prepared block but
-        has no PREPARE messages to prove it.
+        """With 50 % probability, replace a ROUND_CHANGE message with a false one.
+
+        The false message claims that a block was prepared, but has no PREPARE messages
+        as proof.
         """
         change = message.signed.payload
         known = [digest for at, digest in self._blocks if at == change.height]
@@ -230,8 +232,8 @@ class ByzantineNode:
     ]:
         """Return the parts of an invalid proposal: (block, ROUND_CHANGEs, PREPAREs).
 
-        The block was prepared in an earlier round than the highest one that the
-        ROUND_CHANGEs report.
+        A valid proposal must use the block from the highest prepared round. This
+        proposal uses a block from an earlier round.
         """
         payload, changes = message.signed.payload, message.round_changes
         claimed = [s.payload.prepared_round or 0 for s in changes]
@@ -277,8 +279,11 @@ class ByzantineNode:
         payload: Proposal,
         digest: Hash32,
     ) -> tuple[Signed[RoundChange], ...]:
-        """Return `changes` with a ROUND_CHANGE from this node that falsely claims that
-        the block `digest` was prepared.
+        """Return the ROUND_CHANGE messages `changes`, with one replaced by a false
+        message.
+
+        The false message is signed by this node. It claims that the block `digest` was
+        prepared.
         """
         claim = RoundChange(payload.height, payload.round, payload.round - 1, digest)
         own = self._sign(RoundChangeDraft(claim)).signed
@@ -360,9 +365,11 @@ class ByzantineNode:
         return replace(true, seals=(*kept, *more)).encode()
 
     def _maimed(self, raw: bytes, later_s: int = 0) -> bytes:
-        """Return the block with a later timestamp or without its last transaction.
+        """Return a corrupted copy of the encoded block `raw`.
 
-        An empty block is replaced by a different block.
+        If `later_s` is not 0, it is added to the timestamp. Otherwise the last
+        transaction is removed. If there is no transaction to remove, a different block
+        is returned.
         """
         block = Block.decode(raw)
         if later_s:

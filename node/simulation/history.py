@@ -30,7 +30,7 @@ KINDS = tuple(code.name for code in MessageCode)
 
 @dataclass(frozen=True, slots=True)
 class FirstSent:
-    """A record that a host sent a consensus message that it signed itself.
+    """A record of the first time that a host sent one of its own consensus messages.
 
     Retransmissions are not recorded, except for the first one after a restart.
     """
@@ -79,9 +79,10 @@ class Equivocation:
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """A record that a host's safety log was recreated, as by `chandlery recover`.
+    """A record that `chandlery recover` was simulated on a host.
 
-    The new log lets the host sign only for heights greater than `above`.
+    The command replaces the host's log of signed messages. Afterwards the host may sign
+    only at heights greater than the field `above`.
     """
 
     at_ms: int
@@ -100,8 +101,8 @@ class History:
     ended: list[Ended] = field(default_factory=list)
     recovered: list[Recovered] = field(default_factory=list)
     doubled: dict[Equivocation, int] = field(default_factory=dict)
-    """Maps each equivocation that a host observed to the time in ms when it did so. The
-    host must store evidence of each one.
+    """Maps each observed equivocation to the time of the observation, in ms. The
+    observing host must store evidence of the equivocation.
     """
     proposals: dict[tuple[str, int, int, Hash32], list[ProposalMessage]] = field(
         default_factory=dict
@@ -117,8 +118,9 @@ class History:
     overflows: list[str] = field(default_factory=list)
     """Descriptions of the buffers that exceeded their limits."""
     lags: list[str] = field(default_factory=list)
-    """Violations in which a host did not catch up to a round that f+1 other validators
-    had reached, or did not retransmit its consensus messages.
+    """Descriptions of two kinds of violation. Either a host stayed in its consensus
+    round although f+1 other validators were in a later round, or a host failed to
+    resend its consensus messages.
     """
     healed_ms: int = 0
     resumed_ms: dict[str, int] = field(default_factory=dict)

@@ -54,8 +54,8 @@ transaction, the second to one that waits for a missing earlier nonce.
 SETTINGS = DriverSettings(sync_timeout_ms=1_500, status_interval_ms=1_000)
 DISK_S, EXECUTOR_S, BACKGROUND_S = 0.004, 0.003, 0.006
 QUICK_SHARE = 0.5
-"""The probability that a node starts in a fast mode, in which its disk has no latency
-and small jobs run on the event loop instead of a worker thread.
+"""The probability that a node starts in fast mode. In fast mode, the simulated disk has
+no latency, and small jobs run on the event loop instead of on a worker thread.
 """
 
 
@@ -97,8 +97,8 @@ class Host:
         self.clock = NodeClock(around.loop, rate)
         self.signer = SimulatedSigner(name)
         self.context = copy_context()
-        """The contextvars context of this host's callbacks. The event loop uses it to
-        hold back those callbacks while the host is paused.
+        """The contextvars context in which this host's callbacks run. It tells the
+        event loop which callbacks to delay while the host is paused.
         """
         self.context.run(OWNER.set, name)
         identity = name[0].encode().ljust(16, b"\0")
@@ -109,7 +109,9 @@ class Host:
         self.observer: Observer | None = None
         self.ledger: Ledger | None = None
         self.refused = ""
-        """The reason why the node refuses to restart (exit code 3); empty otherwise."""
+        """The error message if the node has exited with code 3 and refuses to restart.
+        Otherwise "".
+        """
         self.starts = 0
         self._around = around
         self._state = StateDisk()
@@ -262,8 +264,9 @@ class Host:
         """Kill the node's process; a power cut also loses unsynced writes."""
         if self.driver is None and self._starting is None:
             return
-        # Mark any startup in progress as aborted. Its task notices the crash only when
-        # it next uses a worker thread, which may be after the host has restarted.
+        # Mark any startup in progress as aborted. The startup task notices a crash only
+        # at its next use of a worker thread. By then the host may already have
+        # restarted.
         self._starting = None
         self._around.history.note(self.name, f"down: {why}")
         if self.observer is not None:
@@ -281,7 +284,7 @@ class Host:
             task.cancel()
         self.disk.crash(is_power_cut)
         self.store.crash(is_power_cut)
-        # If the process was paused, release its held-back callbacks so that they
+        # A paused process has callbacks waiting in the event loop. Let those callbacks
         # finish.
         self._around.loop.resume(self.name)
 
@@ -337,8 +340,8 @@ class Host:
         """Record a violation if a block's state is committed before the block is
         stored.
 
-        After a crash, the node would find state without its block and reject that
-        state.
+        A crash between the two writes would leave state without a matching block. The
+        node would reject that state on restart.
         """
         if self.store.height_of(digest) is None:
             self._around.history.ahead.append(f"{digest.hex()[:8]} at {self.name}")

@@ -53,8 +53,9 @@ from chandlery.node.txpool.queues import Dropped
 
 Row = tuple[str, int, int]
 MAX_SIGNATURES_KNOWN = 4_096
-"""Maximum number of its own signatures that a node may hold in memory for the last
-KEPT_HEIGHTS heights. It allows for heights with many rounds, as in an outage.
+"""Maximum number of signatures that a node may cache for its own messages. The cache
+covers the last KEPT_HEIGHTS heights. The limit is high because one height can take many
+rounds during an outage.
 """
 MAX_TASKS = 4_096
 """Maximum number of asyncio tasks that a node may have. Each peer request in progress
@@ -69,7 +70,8 @@ def overflows(driver: Driver) -> list[str]:
 
 
 def lagging(driver: Driver) -> str:
-    """Describe how the node lags behind in consensus rounds; return "" if it does not.
+    """Return a description of the problem if the node is stuck in an old consensus
+    round. Otherwise return "".
 
     A node must move to a later round once f+1 other validators have reached that round.
     The check is implemented here independently of the consensus engine.
@@ -170,8 +172,9 @@ def _longest(kept: Iterable[Sized]) -> int:
 
 LOG_NAME = "safety.log"
 MAX_SILENCE_MS = 1_500
-"""Maximum time that a node may go without resending its consensus messages when it
-should. It is three times the resend interval (`resend_ms`).
+"""Maximum time between two retransmissions of a node's consensus messages. The limit
+applies only while the node is required to retransmit. It is three times the normal
+interval, `resend_ms`.
 """
 
 
@@ -232,8 +235,8 @@ class Observer:
             driver.dropped.subscribe(self._on_dropped),
         )
         self._spoke_ms: int | None = None
-        """The time when the host last sent a consensus message that it signed. It stays
-        None for a Byzantine host, whose messages are not observed.
+        """The time at which the host last sent one of its own consensus messages. It
+        stays None for a Byzantine host, because such hosts' messages are not observed.
         """
         self._looked_ms = history.now_ms()
         self._was_silent = False
@@ -273,8 +276,9 @@ class Observer:
     def _is_old(self, signed: AnySigned) -> bool:
         """Return whether the host already sent this message before a restart.
 
-        Such a message need not be in the current safety log. The host may have lost its
-        log, and then received the message back from a peer and relayed it.
+        Such a message may be missing from the host's current log of signed messages.
+        For example, the host loses its log, receives its own old message from a peer,
+        and relays that message.
         """
         return any(fact.message.signed == signed for fact in self._history.signed)
 
@@ -333,7 +337,8 @@ class Observer:
         two consecutive checks.
         """
         now_ms = self._history.now_ms()
-        # The process was paused, so restart the silence timer.
+        # A long gap between two checks means that the process was paused. Do not count
+        # the pause as a failure to resend messages.
         if now_ms - self._looked_ms > MAX_SILENCE_MS:
             self._spoke_ms = now_ms
         self._looked_ms = now_ms
@@ -350,8 +355,9 @@ def _announced(record: bytes) -> bytes:
 
 
 def _spelled(payload: Payload) -> bytes:
-    """Return the bytes with which the safety log's record of `payload` begins: the
-    encoded height, round, message type and digest.
+    """Return the prefix by which `payload` can be found in the log of signed messages.
+
+    The prefix is the RLP-encoded height, round, message type and digest.
     """
     digest = (
         payload.prepared_digest if isinstance(payload, RoundChange) else payload.digest

@@ -60,9 +60,9 @@ FAR, FARTHEST_MS = 0.2, 150
 FARTHEST_MS is the maximum one-way delay between them.
 """
 NEAR, NEAR_FROM_SEED = 0.3, 1_000
-"""NEAR is the probability that all hosts are on one local network, in a simulation
-without distant hosts. It applies only to seeds from NEAR_FROM_SEED on, because tests
-and lessons depend on the exact faults of lower seeds.
+"""NEAR is the probability that all hosts are on one local network. It applies only if
+the simulation has no distant hosts and its seed is at least NEAR_FROM_SEED. Lower seeds
+are excluded because tests and tutorials depend on their exact faults.
 """
 
 
@@ -159,8 +159,8 @@ class Plan:
     liars: tuple[tuple[str, tuple[Lie, ...]], ...]
     twins: tuple[str, ...]
     rates: tuple[float, ...]
-    """The clock speed of each initial validator, where 1.0 is true time. The last entry
-    is for the node that may join later (`spare`).
+    """The clock speed of each initial validator, where 1.0 means no drift. One more
+    entry at the end is for the `spare` node, which may become a validator later.
     """
     pool_limit: int
     clients: int
@@ -177,8 +177,8 @@ class Plan:
     def faulty(self) -> tuple[str, ...]:
         """The validators that may sign conflicting messages.
 
-        They are Byzantine, or their key runs on two hosts, or their safety log is
-        replaced by an old copy.
+        A validator is included if it is Byzantine, if its key runs on two hosts, or if
+        its log of signed messages is replaced by an old copy.
         """
         kinds = (Kind.OLD_LOG, Kind.CLONE)
         copied = [fault.hosts[0] for fault in self.faults if fault.kind in kinds]
@@ -186,8 +186,11 @@ class Plan:
 
     @property
     def wiped(self) -> tuple[str, ...]:
-        """The validators that lose their safety logs in a `Kind.WIPE` fault, which hits
-        more than f validators at once. These nodes may exit with code 3.
+        """The validators that lose their logs of signed messages in a `Kind.WIPE`
+        fault.
+
+        That fault affects more than f validators at once. The affected nodes are
+        allowed to exit with code 3.
         """
         lost = [fault.hosts for fault in self.faults if fault.kind is Kind.WIPE]
         return tuple(dict.fromkeys(name for names in lost for name in names))
@@ -195,7 +198,8 @@ class Plan:
     def with_faults(self, kept: tuple[int, ...]) -> "Plan":
         """Return a copy of the plan with only the faults whose indices are in `kept`.
 
-        The indices run through `liars`, then `twins`, then `faults`.
+        The indices refer to the concatenation of the fields `liars`, `twins` and
+        `faults`.
         """
         liars, twins = len(self.liars), len(self.twins)
         return replace(
@@ -284,8 +288,8 @@ def _missing_links(
     if random.random() >= PARTIAL:
         return []
     honest = [name for name in random.sample(names, len(names)) if name not in bad]
-    # Sort validators that will leave to the end, so that no remaining validator depends
-    # on them to relay messages.
+    # Some validators will leave the validator set. Sort them last, so that the
+    # remaining validators never depend on them to relay messages.
     honest.sort(key=lambda name: name in gone)
     needed = {(random.choice(honest[:n]), honest[n]) for n in range(1, len(honest))}
     return [
@@ -299,10 +303,11 @@ def _missing_links(
 def _without_hermits(
     unlinked: list[Fault], logs: list[str], settled: list[str]
 ) -> list[Fault]:
-    """Return the missing links `unlinked`, minus any that must exist for syncing.
+    """Restore links where necessary, so that every damaged host can still sync.
 
-    Each host in `logs` has a safety log fault, and needs a link to at least one of the
-    honest validators in `settled`.
+    `unlinked` lists the missing links; return the ones that stay missing. `logs` names
+    the hosts whose log of signed messages gets damaged. Each of those hosts needs a
+    link to at least one honest validator in `settled`.
     """
     for name in logs:
         cut = [f for f in unlinked if name in f.hosts and set(f.hosts) & set(settled)]
@@ -353,8 +358,10 @@ def _distances(seed: int, names: list[str]) -> Iterator[Fault]:
 def _roles(
     bad: list[str], random: Random
 ) -> tuple[list[tuple[str, tuple[Lie, ...]]], list[str], list[str]]:
-    """Randomly divide the faulty validators into three groups: those that are
-    Byzantine, those whose key runs on a second host, and those with a safety log fault.
+    """Randomly divide the faulty validators into three groups.
+
+    The first group is Byzantine. In the second group, each key also runs on a second
+    host. In the third group, the log of signed messages is lost or replaced.
     """
     liars, twins, logs = list[tuple[str, tuple[Lie, ...]]](), list[str](), list[str]()
     for name in bad:
@@ -388,9 +395,10 @@ def _log_faults(random: Random, name: str, names: list[str]) -> list[Fault]:
 
 
 def _dark(random: Random, locks: Fault) -> Fault:
-    """Return a power cut of all hosts during the fault `locks`, which drops COMMITs.
+    """Return a power cut of all hosts, at a random time during the fault `locks`.
 
-    A block that is prepared but not final then survives only on the hosts' disks.
+    The fault `locks` drops COMMIT messages, so a block may be prepared but not final.
+    After the power cut, such a block exists only on the hosts' disks.
     """
     at_s = round(random.uniform(locks.at_s, locks.until_s), 3)
     return Fault(at_s, at_s + round(random.uniform(0.1, 1), 3), Kind.BLACKOUT)
@@ -415,8 +423,10 @@ def _wipe(random: Random, names: list[str]) -> Fault:
 
 
 MUTED = (0, 1, 2, 2, 2, 3)
-"""The consensus message types that a fault may drop. COMMIT (2) is listed three times,
-because losing COMMITs exercises the case of blocks that are prepared but not final.
+"""The codes of the consensus message types that a fault may drop.
+
+COMMIT (2) is listed three times so that it is chosen more often. Losing COMMITs leaves
+blocks prepared but not final, which is an important case to test.
 """
 POINT = (
     Kind.KILL,
@@ -446,9 +456,9 @@ def _fault(random: Random, names: list[str], honest: list[str]) -> Fault:
         value = random.randrange(1, 12) + random.choice((0.0, 0.25, 0.5))
     elif kind is Kind.JUMP:
         value = float(random.choice((-3600, -60, -5, 5, 14, 60, 3600)))
-        # Let only one host's clock jump beyond the allowed clock drift, because a
-        # quorum must still accept each block's timestamp. `_wrong_time` covers the case
-        # in which all clocks jump together.
+        # This jump exceeds the allowed clock drift, so apply it to only one host. The
+        # other hosts must still form a quorum that accepts block timestamps. A jump of
+        # all clocks together is a separate fault (see `_wrong_time`).
         if value > 14:
             hosts, value = (honest[0],), value if len(names) >= 4 else 14.0
     elif kind is Kind.LOCKS:

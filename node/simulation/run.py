@@ -44,8 +44,8 @@ def simulate_with(
     plan: Plan, prepare: Callable[[World], None], record: Record | None = None
 ) -> Outcome:
     """Run like `simulate`, but first call `prepare` with the simulated network."""
-    # No reference to the simulated network may outlive this block, so that the final
-    # garbage collection can free it.
+    # `uncollected` runs the garbage collector when this `with` statement ends. Keep no
+    # reference to the simulated network here, so that the network can be freed.
     with quiet_logs(), uncollected():
         return _outcome(plan, prepare, record)
 
@@ -129,9 +129,10 @@ def fails(plan: Plan) -> bool:
 
 
 def shrink(plan: Plan, is_failing: Callable[[Plan], bool] = fails) -> tuple[int, ...]:
-    """Return the positions of a minimal set of faults with which `plan` still fails.
+    """Find a minimal set of faults that still makes the simulation of `plan` fail.
 
-    Faults are removed one at a time for as long as the failure remains.
+    Return the indices of those faults. Faults are removed one at a time for as long as
+    the failure remains.
     """
     kept = tuple(range(len(plan.lines())))
     progress = True

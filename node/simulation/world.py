@@ -167,7 +167,8 @@ class World:
             client.stopping = True
         deadline_s = healed_s + resume_bound_s(self.plan)
         while not (self.loop.time() >= deadline_s or self._is_settled()):  # noqa: ASYNC110
-            # Polling takes no real time here, and it makes the end time deterministic.
+            # This sleep is in virtual time, so polling costs no real time. It also
+            # makes the simulation's end time deterministic.
             await asyncio.sleep(0.5)
         await asyncio.sleep(0.5)
         for client in (*self.clients, self.operator):
@@ -293,7 +294,9 @@ class World:
                 self._disturb(fault, -1)
 
     def _other_log(self, fault: Fault) -> bytes | None:
-        """Return the content that replaces a safety log, or None to delete the log."""
+        """Return the content with which `fault` overwrites a host's log of signed
+        messages. Return None if the fault deletes the log.
+        """
         if fault.kind is Kind.FOREIGN_LOG:
             return self.hosts[fault.hosts[1]].disk.durable("safety.log") or None
         copies = self._logs.get(fault.hosts[0], [])
@@ -316,8 +319,9 @@ class World:
         wire = self.wire
         match fault.kind:
             case Kind.SPLIT:
-                # Remember the hosts on the other side of the partition, so that ending
-                # it restores exactly the same links even if a host has joined since.
+                # Remember which hosts are on the other side of the partition. A new
+                # host may join during the partition, but ending the partition must
+                # restore only the links that were cut.
                 others = self._apart.setdefault(
                     fault, [n for n in self.hosts if n not in fault.hosts]
                 )
@@ -345,10 +349,10 @@ class World:
                 pass
 
     def _cut(self, fault: Fault, one: str, other: str, sign: int) -> None:
-        """Start (`sign` = +1) or end (-1) the failure of the link between two hosts.
+        """Start (`sign` = +1) or end (-1) a link failure between two hosts.
 
-        The link either breaks its connection or silently drops messages. The parity of
-        the fault's start time in milliseconds selects between the two.
+        If the fault's start time in milliseconds is odd, the connection breaks. If it
+        is even, the link silently drops messages.
         """
         if round(fault.at_s * 1000) % 2:
             if sign > 0:
@@ -388,8 +392,9 @@ class World:
             self._revive(host)
 
     def _revive_late(self) -> None:
-        """Restart nodes that exited shortly after the faults ended, because of a disk
-        error that was injected earlier.
+        """Restart nodes that a leftover disk error has stopped.
+
+        An injected disk error can take effect shortly after all faults were ended.
         """
         healed_ms = self.history.healed_ms
         for ended in self.history.ended:

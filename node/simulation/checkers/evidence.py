@@ -64,8 +64,9 @@ class EquivocationWatch:
             self._state = state
             self._first, self._crowded = {}, {}
         kind = int(payload.code)
-        # The engine keeps a validator's messages for at most ROUNDS_KEPT rounds. Past
-        # that limit it may miss a conflict, so no evidence is expected.
+        # The consensus engine keeps each validator's messages for at most ROUNDS_KEPT
+        # rounds. Beyond that limit the engine may miss conflicting messages, so this
+        # checker does not require evidence of them.
         if len(_kept(state, kind).get(author, {})) >= ROUNDS_KEPT:
             self._crowded[author, kind] = None
         first = self._first.setdefault((author, kind, payload.round), payload.digest)
@@ -80,8 +81,10 @@ def _kept(state: HeightState, kind: int) -> Mapping[Address, Mapping[int, Any]]:
 
 
 def forget_unstored(history: History, host: str, kept: Iterable[Evidence]) -> None:
-    """After a crash of `host`, stop requiring the equivocation evidence that it had not
-    yet written to disk. `kept` is the evidence that it did write.
+    """Excuse a crashed host for the equivocation evidence that it lost in the crash.
+
+    `kept` is the evidence that reached the host's disk. All other equivocations that
+    the host observed are removed from `history`.
     """
     found = dict.fromkeys(_doubled(host, evidence) for evidence in kept)
     for seen in [s for s in history.doubled if s.host == host and s not in found]:

@@ -28,10 +28,10 @@ Sets = Mapping[int, tuple[Address, ...]]
 def without_recovered(
     signed: Sequence[FirstSent], recovered: Sequence[Recovered]
 ) -> list[FirstSent]:
-    """Return the signed messages, except those excused by `chandlery recover`.
+    """Return the signed messages that must be checked for conflicts.
 
-    After a recovery, a host no longer knows what it signed above the recovery height.
-    Its earlier messages for those heights are therefore not checked.
+    `chandlery recover` makes a host forget what it signed above a given height.
+    Messages that the host forgot in this way are left out.
     """
     return [
         fact
@@ -137,7 +137,7 @@ def proposals(signed: Sequence[FirstSent], chain: AgreedChain) -> Iterator[str]:
 def prepares(
     history: History, signed: Sequence[FirstSent], chain: AgreedChain
 ) -> Iterator[str]:
-    """Check that each PREPARE follows a justified PROPOSAL that its host received."""
+    """Check that a host sends a PREPARE only after receiving a justified PROPOSAL."""
     for fact in signed:
         payload = fact.message.signed.payload
         if not isinstance(payload, Prepare) or payload.height not in chain.sets:

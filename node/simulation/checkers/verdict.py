@@ -112,8 +112,8 @@ def endings(
 ) -> Iterator[str]:
     """Check that honest nodes exit only for a legitimate reason.
 
-    The reasons are a disk failure, or that the simulation deleted the node's safety log
-    (its record of signed messages).
+    A node may exit after a disk failure. It may also exit if the simulation deleted its
+    safety log, the on-disk record of its signed messages.
     """
     for ended in history.ended:
         code = getattr(ended.error, "exit_code", None)

@@ -275,12 +275,16 @@ MAX_LOST_LOOKUPS = 4
 
 
 class SimulatedBlockStore(MemoryBlockStore):
-    """An in-memory model of the SQLite block store, which cannot use a simulated disk.
+    """An in-memory replacement for the SQLite block store. SQLite itself cannot run on
+    a simulated disk.
 
-    Each write is atomic, and durable when it returns. The exception is the index from
-    transaction hash to block: it is buffered in memory until `flush`, and a power cut
-    may lose its latest entries even after that. This object survives its host's
-    crashes, and `crash` removes the data that was not durable.
+    Each write is atomic, and is durable when it returns. The exception is the
+    transaction index, which maps transaction hashes to blocks. Index entries are
+    buffered in memory until `flush`. Even after `flush`, a power cut may lose the
+    latest entries.
+
+    The same object is reused after its host crashes. The method `crash` removes the
+    data that was not durable.
     """
 
     def __init__(self, identity: bytes, disk: Disk, random: Random) -> None:
@@ -330,7 +334,7 @@ class SimulatedBlockStore(MemoryBlockStore):
         return len(self._staged)
 
     def indexed_height(self) -> int:
-        """Return the height up to which the transaction index is written."""
+        """Return the height of the last block in the on-disk transaction index."""
         return self._written
 
     def copy_from(self, other: "SimulatedBlockStore") -> None:

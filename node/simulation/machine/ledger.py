@@ -75,9 +75,10 @@ def argument_of(number: int) -> Address:
 def scheduled(
     changes: tuple[Change, ...], argument: Address, number: int
 ) -> tuple[Change, ...]:
-    """Return `changes` plus the settings change requested in block `number`.
+    """Schedule a change to the chain's settings, and return the new list of changes.
 
-    The new change replaces any change that has not taken effect yet.
+    The change was requested in block `number`. It replaces any entry of `changes` that
+    has not taken effect yet.
     """
     settings = SETTINGS[argument[0] % len(SETTINGS)]
     change = Change(*settings, fork=Hardfork.PRAGUE, height=number + NOTICE)
@@ -201,7 +202,8 @@ class Executions:
     def get(self, block: bytes) -> Execution | None:
         """Return the cached result of executing `block`, or None.
 
-        The result is valid only if the caller's parent state equals its `parent` field.
+        Before using the result, the caller must check that `result.parent` equals the
+        caller's own parent state.
         """
         return self._found.get(block)
 

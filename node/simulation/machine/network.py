@@ -79,8 +79,8 @@ class Wire:
         self.loss = 0.0
         self.repeat = 0.0
         self.muted: dict[int, list[float]] = {}
-        """Maps a consensus message type to the probabilities of dropping it, one for
-        each active fault that targets that type.
+        """Maps a consensus message type to a list of drop probabilities. Each active
+        fault that drops this message type adds one probability to the list.
         """
         self.shuffled = 0
         """Number of active faults that reorder messages."""
@@ -92,12 +92,16 @@ class Wire:
         self.ways_s: dict[tuple[str, str], float] = {}
         """The extra one-way delay of each directed link between distant hosts."""
         self.vanishing: dict[tuple[str, str], int] = {}
-        """Number of active faults that silently drop messages, per directed link."""
+        """For each (source, target) link, the number of active faults that silently
+        drop its messages.
+        """
         self.severed: dict[tuple[str, str], int] = {}
-        """Number of active faults that break the connection, per directed link."""
+        """For each (source, target) link, the number of active faults that break its
+        connection.
+        """
         self.addresses: Addresses | None = None
-        """Tracks the hosts' IP addresses in simulations where they change. If it is
-        None, every host can reach every other.
+        """The hosts' IP addresses, if this simulation includes address changes.
+        Otherwise None, and every host knows how to reach every other host.
         """
 
     def join(self, port: "Port") -> None:
@@ -247,7 +251,8 @@ class Wire:
     ) -> None:
         """Deliver a message reliably for as long as the connection lasts.
 
-        This models TCP retransmission for messages that the protocol never resends.
+        The node sends some messages only once and relies on TCP to retransmit them.
+        This method models that retransmission.
         """
         for target in targets:
             if source.links.get(target.name) is not target:
@@ -289,8 +294,8 @@ class Wire:
 
     def _bytes_of(self, message: Message) -> bytes:
         known = self._encoded.get(id(message))
-        # The id cannot belong to another object, because the cache keeps the message
-        # alive.
+        # The cache holds a reference to each message, so Python cannot reuse a cached
+        # message's `id` for another object.
         if known is not None:
             return known[1]
         if len(self._encoded) >= REMEMBERED:
@@ -318,8 +323,8 @@ class Port:
     ) -> None:
         self.name = name
         self.context = context
-        """The contextvars context that identifies this host to the event loop. Incoming
-        messages are handled in it.
+        """The contextvars context in which this host handles incoming messages. The
+        event loop uses the context to identify the host.
         """
         self.arrive = partial(context.run, self.deliver)  # type: ignore[call-arg]
         self.address = address_of(name)
@@ -419,9 +424,9 @@ PORT = 30301
 class Addresses:
     """Models which hosts can connect to each other when IP addresses change.
 
-    A host tries the addresses in its static peer list, which never changes, and those
-    that it has learned from peers. In the static list, some hosts have a DNS name,
-    which stays valid after an address change. The others have their initial IP address.
+    A host finds its peers through a static peer list, and through addresses that other
+    peers have announced. The static list gives either a DNS name or the initial IP
+    address for each host. Only a DNS name stays valid after an address change.
     """
 
     def __init__(self, named: tuple[str, ...]) -> None:

@@ -54,8 +54,8 @@ class VirtualLoop(base_events.BaseEventLoop):
     """
 
     get_debug = bool
-    """Calling `bool()` returns False faster than a Python method would. asyncio calls
-    `get_debug` for every new future.
+    """A fast `get_debug` method that always returns False, because `bool()` does. Speed
+    matters here, since asyncio calls `get_debug` for every new future.
     """
 
     def __init__(self) -> None:
@@ -159,8 +159,8 @@ class VirtualLoop(base_events.BaseEventLoop):
                     call()
                 except (SystemExit, KeyboardInterrupt):
                     raise
-                # Catch everything else, as asyncio does, including the simulated
-                # PowerLost.
+                # Like asyncio's own loop, catch every other exception. That includes
+                # PowerLost, which a simulated power cut raises.
                 except BaseException as error:
                     self.failures.append(f"{call!r}: {error!r}")
 
