@@ -94,14 +94,17 @@ class ProvenChain:
         self.nodes = nodes
         self.head = genesis.header
         self.unaccepted = ""
-        """An error message if the nodes follow a chain that was restarted without a
-        quorum's signatures, and the user has not accepted that restart. Otherwise "".
+        """An error message about an unaccepted chain restart, or "" if there is none.
+
+        A chain can be restarted without the signatures of a validator quorum. The
+        gateway follows such a restart only if the user has accepted it.
         """
         self._turn = threading.Lock()
         self._domain = SigningDomain(genesis.chain_id, genesis.digest)
         self._spans: list[tuple[int, ValidatorSet]] = [(0, genesis.validators)]
-        """The history of the validator set, as (height, validators) pairs. Each set
-        signs the blocks above its height, until the next pair takes over.
+        """The history of the validator set, as (height, validators) pairs. A pair means
+        that these validators sign the blocks after that height, up to the height of the
+        next pair.
         """
         self.headers = Recent[int, Header]({0: genesis.header})
         self.numbers = Recent[Hash32, int]({genesis.digest: 0})
@@ -121,7 +124,8 @@ class ProvenChain:
         unaccepted = ""
         for number in sorted(told - {0}, reverse=True):
             if number <= self.head.number:
-                # At least one node is still on the verified chain, so report no error.
+                # This node's latest block is not beyond the verified head. Clear any
+                # error about an unaccepted chain restart.
                 unaccepted = ""
                 break
             try:
@@ -155,8 +159,8 @@ class ProvenChain:
         self.numbers.keep(header.digest, number)
         with self._turn:
             if number > self.head.number:
-                # Advance the head immediately. A client that has seen a receipt from
-                # this block must not read an older state afterwards.
+                # Advance the head immediately. A client may be about to get a receipt
+                # from this block, and its later reads must not return an older state.
                 self.head = header
         return self.headers.keep(number, header)
 
@@ -182,8 +186,9 @@ class ProvenChain:
             self._learn_signers(CertifiedHeader(header, certificate), ask)
 
     def _learn_signers(self, block: CertifiedHeader, ask: Ask) -> None:
-        """Fetch and verify the validator set changes up to `block`, from the node that
-        supplied the block. Raises ProofInvalid.
+        """Fetch and verify the changes to the validator set up to `block`.
+
+        `ask` sends requests to the node that supplied the block. Raises ProofInvalid.
         """
 
         def digest_after(height: int) -> bytes:
@@ -271,8 +276,8 @@ class ProvenChain:
     def place_of(self, transaction: Hash32) -> tuple[int, int] | None:
         """Return a transaction's verified block number and index in that block.
 
-        Return None if no node can prove that the transaction is in a block. That does
-        not prove that it is in none.
+        Return None if no node supplies a valid proof of inclusion. The transaction may
+        still be in a block, because nodes can withhold the proof.
         """
         question: Question = ("eth_getTransactionReceipt", ["0x" + transaction.hex()])
         for found in self.nodes.each([question]):

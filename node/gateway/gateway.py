@@ -77,12 +77,13 @@ KNOWN_ALREADY = "already known"
 READ_AHEAD_BLOCKS = 32
 """Number of blocks to prefetch for a client that reads blocks in sequence."""
 MAX_HEAD_BACKLOG = 64
-"""If the gateway falls behind, subscribers are notified of only about this many of the
-latest blocks. Older blocks are skipped.
+"""Approximate maximum number of new blocks to announce to subscribers after one poll.
+If the gateway is further behind, it skips the older blocks.
 """
 EMPTY_CODE_HASH = keccak256(b"")
 READS = ("balance", "nonce", "code", "slot", "accounts")
-"""The StateView methods that only read accounts, so the hard fork does not affect them.
+"""The names of the StateView methods that only read accounts. They execute no code, so
+their results are the same under every hard fork.
 """
 
 
@@ -104,8 +105,8 @@ class Gateway:
             {
                 name: partial(self._answer, handler)
                 for name, handler in handlers.items()
-                # This method returns only a transaction hash, which needs no
-                # verification.
+                # Do not wrap eth_sendRawTransaction. It returns only a transaction
+                # hash, which needs no verification.
                 if name != "eth_sendRawTransaction"
             }
         )
@@ -168,8 +169,8 @@ class GatewayChain(Chain):
         genesis = proven.genesis
         self._by_fork = {genesis.consensus.rules.fork: genesis}
         self._decided: tuple[int, tuple[Change, ...]] = (0, ())
-        """A cache of the chain's scheduled settings changes, as (block number at which
-        the cache expires, changes).
+        """A cache of the scheduled changes to the chain's settings, as (expiry height,
+        changes). From the expiry height on, the changes are read again.
         """
         self._executor = self.open_executor(genesis.header, genesis.consensus)
         self._pool = TxPool(PoolLimits(), zero_base_fee=genesis.consensus.zero_base_fee)
@@ -180,9 +181,10 @@ class GatewayChain(Chain):
     def open_executor(
         self, header: Header, consensus: ConsensusConfig
     ) -> ForkedExecutor:
-        """Open an executor at `header` that has no state loaded yet.
+        """Open an EVM executor at the block `header`, with no state loaded yet.
 
-        Its copy of the header has a zero state root but keeps the real block hash.
+        The executor gets a copy of the header. The copy has a zero state root but keeps
+        the real block hash.
         """
         genesis = self._by_fork.get(consensus.rules.fork)
         if genesis is None:
@@ -257,12 +259,14 @@ class GatewayChain(Chain):
     def settings_at(
         self, state: StateView, number: int, height: int
     ) -> ConsensusConfig:
-        """Return the consensus settings at `height`. `state` is the state after block
-        `number`, from which the scheduled changes are read.
+        """Return the consensus settings that apply at `height`.
 
-        A voted change takes effect after NOTICE blocks at the earliest. So if no change
-        is pending, the schedule is cached for that many blocks. Raises RemoteFailed if
-        the settings need a later release of chandlery.
+        Validators can vote to schedule changes to the settings. The schedule is read
+        from `state`, which is the state after block `number`. A change takes effect at
+        least NOTICE blocks after the vote. A schedule without pending changes can
+        therefore be cached for NOTICE blocks.
+
+        Raises RemoteFailed if the settings need a later release of chandlery.
         """
         until, changes = self._decided
         if number >= until:
@@ -440,8 +444,9 @@ class ProvenState:
     def __getattr__(self, name: str) -> Callable[..., Any]:
         """Forward a StateView method to the executor for the right hard fork.
 
-        A method that executes code uses the hard fork of its BlockEnv argument. Without
-        such an argument, it uses the hard fork of the next block.
+        For a method that executes code, the block number in its BlockEnv argument
+        selects the hard fork. If the method has no BlockEnv argument, the next block's
+        hard fork is used.
         """
         if name in READS:
             found: Callable[..., Any] = getattr(self._view(self._first), name)
@@ -543,7 +548,10 @@ class ProvenOrigin:
     def prove(
         self, wanted: Mapping[Address, Sequence[int]]
     ) -> dict[Address, tuple[AccountProof, bytes]]:
-        """Return each account's verified proof, with the wanted slots, and its code."""
+        """Fetch and verify the accounts and storage slots in `wanted`.
+
+        Return a mapping from each address to its (Merkle proof, code).
+        """
         if not wanted:
             return {}
         block = hex(self.number)

@@ -58,9 +58,11 @@ class Nodes:
     def first(self, prove: Callable[[Ask], T]) -> T:
         """Call `prove` for each node in turn, and return the first successful result.
 
-        `prove` fetches data from one node and raises if the data is invalid. If no node
-        succeeds, this raises RemoteFailed. That exception's cause is NotAccepted if a
-        node follows a chain that was restarted without a quorum's signatures.
+        The callback `prove` fetches data from one node, and raises if the data is
+        invalid. If no node succeeds, this method raises RemoteFailed.
+
+        A node may follow a chain that was restarted without a quorum's signatures. In
+        that case the `__cause__` of RemoteFailed is a NotAccepted error.
         """
         reason = "no node gives an answer that can be verified"
         unaccepted = None
@@ -90,9 +92,9 @@ class Nodes:
     def each(self, questions: Sequence[Question]) -> Iterator[list[Any]]:
         """Send requests to all nodes, and yield each node's results as they arrive.
 
-        The results may include Failure objects. This method does not wait for a node
-        that failed to respond last time, so an unresponsive node causes a delay only
-        once.
+        The results may include Failure objects. If a node did not respond last time,
+        this method does not wait for that node. An unresponsive node therefore causes a
+        delay only once.
         """
         asked = {client.begin(questions): client for client in tuple(self._order)}
         for future, client in asked.items():
