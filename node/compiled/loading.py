@@ -43,10 +43,11 @@ MODULES_BY_PACKAGE = {
     "node.transport": "frames mesh peer",
     "node.txpool": "pool queues",
 }
-"""The modules that mypyc compiles, by package. They are the ones that every block or
-transaction passes through. On-disk storage is not compiled. Neither is request
-handling, which is also interpreted in the centralized shop that benchmarks compare
-with.
+"""The modules that mypyc compiles, by package. Every block or transaction passes
+through these modules.
+
+On-disk storage is not compiled. Request handling is not compiled either. Benchmarks
+compare the node with a centralized shop, whose request handling is interpreted too.
 """
 MODULES = tuple(
     f"chandlery.{room}.{name}"
