@@ -47,7 +47,7 @@ PORT = Form(is_port, "a port from 1 to 65535")
 
 
 class SettingsFields(Fields):
-    """A reader for a server's settings file that raises UsageError if it is invalid."""
+    """Reads a server's settings file. An invalid field raises UsageError."""
 
     error = UsageError
 

@@ -164,9 +164,10 @@ class Candle:
 
 
 class RungClient:
-    """A benchmark client for the shop deployment that is running in a directory.
+    """A benchmark client for a running shop deployment.
 
-    The constructor raises CentralError if no deployment is running there.
+    The constructor takes the deployment's data directory. It raises CentralError if the
+    deployment is not running.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -185,8 +186,8 @@ class RungClient:
         self.dsn = auditor.replacing(
             user=role, password="", target_session_attrs="read-write"
         ).url
-        # Prepared statements do not work through a connection pooler. The shop avoids
-        # them in that case, so pgbench must avoid them too.
+        # Prepared statements do not work through a connection pooler. Behind a pooler,
+        # the shop does not use them, so pgbench must not use them either.
         self.query_mode = "extended" if self._admin.get("pooled") else "prepared"
         self.password = layout.secrets().shop
         # Each entry is (account id, session token).
@@ -195,8 +196,8 @@ class RungClient:
         self.catalogue_version = 0
 
     async def prepare(self, shoppers: int) -> None:
-        """Create as many customer accounts as `shoppers` specifies, and select the
-        candle designs that have the most stock.
+        """Create customer accounts for the benchmark, and select the candle designs
+        with the most stock. The parameter `shoppers` is the number of accounts.
         """
         body = {
             "prefix": f"bench{os.urandom(4).hex()}-",
@@ -360,7 +361,8 @@ class Measured:
     # CPU microseconds per shop order, keyed by server role or "generator" (the load
     # generator).
     cpu_us_per_order: Mapping[str, float]
-    # CPU microseconds that all servers together spend per order placed by pgbench.
+    # Total CPU microseconds of all servers, divided by the number of orders that
+    # pgbench placed.
     cpu_us_per_statement: float
 
     @property
@@ -391,8 +393,9 @@ class Measured:
 
 
 def measure(folder: Path, turns: int = TURNS, turn_s: float = TURN_S) -> Measured:
-    """Benchmark the topology running in `folder`. Raises CentralError if an order
-    fails.
+    """Benchmark a running shop deployment, given its data directory.
+
+    Raises CentralError if an order fails.
     """
     return uvloop.run(_measure(RungClient(folder), turns, turn_s))
 

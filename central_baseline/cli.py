@@ -268,14 +268,19 @@ def add_existing(parser: argparse.ArgumentParser) -> None:
 
 
 def default_folder(rung: str) -> Path:
-    """Return a topology's default directory. Raises UsageError for an unknown name."""
+    """Return the default data directory for a deployment topology, such as "single".
+
+    Raises UsageError if the topology name is unknown.
+    """
     from chandlery.central_baseline.rungs import rung_named
 
     return Path(f"central-{rung_named(rung).name}")
 
 
 def existing_rung(arguments: argparse.Namespace) -> tuple[str, Path]:
-    """Return the name and directory of the topology that the arguments select."""
+    """Find the shop deployment selected on the command line. Return its topology name
+    and its data directory.
+    """
     from chandlery.central_baseline.config import Layout
     from chandlery.central_baseline.errors import RefusedError, UsageError
     from chandlery.central_baseline.rungs import RUNGS
@@ -348,7 +353,7 @@ def run_up(arguments: argparse.Namespace) -> int:
 
 
 def run_down(arguments: argparse.Namespace) -> int:
-    """Stop a topology and print the components that were stopped."""
+    """Stop a shop deployment, and print the names of the stopped servers."""
     from chandlery.central_baseline import daemon
 
     rung, folder = existing_rung(arguments)
@@ -470,7 +475,9 @@ def run_password(arguments: argparse.Namespace) -> int:
 
 
 def run_bench(arguments: argparse.Namespace) -> int:
-    """Benchmark a running topology, or start a temporary one to benchmark."""
+    """Benchmark a running shop deployment, or start a temporary deployment and
+    benchmark that.
+    """
     from chandlery.central_baseline import benchmark, daemon
     from chandlery.central_baseline.config import Layout, Settings
     from chandlery.central_baseline.errors import UsageError

@@ -29,7 +29,10 @@ FORMAT = 1
 
 @dataclass(frozen=True)
 class Settings:
-    """The options of one `up` command. None selects the topology's default."""
+    """The options of the command `chandlery central up`.
+
+    An option that is None takes the default value of the chosen deployment topology.
+    """
 
     rung: str
     folder: Path
@@ -121,7 +124,9 @@ class Passwords:
 
 @dataclass(frozen=True, repr=False)
 class Secrets(Passwords):
-    """A topology's URL-safe passwords and tokens, generated at its first start."""
+    """The passwords and tokens of a shop deployment. They are URL-safe, and are
+    generated when the deployment first starts.
+    """
 
     replication: str
     rewind: str
@@ -175,8 +180,10 @@ class Layout:
         return named
 
     def claim(self, rung: str) -> None:
-        """Assign the directory to the topology `rung`. Raises RefusedError if the
-        directory is already used for something else.
+        """Record that this data directory belongs to the deployment topology named in
+        `rung`.
+
+        Raises RefusedError if the directory is already used for something else.
         """
         try:
             self.folder.mkdir(parents=True, exist_ok=True)
@@ -253,7 +260,9 @@ class Layout:
         return made
 
     def kept_ports(self, name: str, count: int) -> list[int]:
-        """Return a server's ports, which are chosen at its first start and reused."""
+        """Return the ports of the named server. Free ports are chosen at the server's
+        first start, and every later start reuses them.
+        """
         path = self.folder / "ports.json"
         known: dict[str, list[int]] = read_if_there(path) or {}
         if name in known:

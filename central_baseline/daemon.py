@@ -37,9 +37,10 @@ OnReady = Callable[[Plan], None]
 
 
 def up(settings: Settings, timeout_s: float) -> dict[str, Any]:
-    """Start a supervisor as a daemon, and wait until the topology is up.
+    """Start the process supervisor as a daemon, and wait until the shop is running.
 
-    The result has the keys "rung", "urls", "folder" and "control".
+    The result has the keys "rung" (the topology name), "urls", "folder" (the data
+    directory) and "control" (the path of the supervisor's control socket).
     """
     layout = Layout(settings.folder)
     layout.claim(settings.rung)
@@ -106,13 +107,14 @@ def up_in_foreground(settings: Settings, as_json: bool) -> int:
 
 
 def down(folder: Path) -> list[str] | None:
-    """Stop the topology in `folder`. Return the names of the stopped components, or
-    None if nothing was running.
+    """Stop a shop deployment, given its data directory.
+
+    Return the names of the stopped servers, or None if nothing was running.
     """
     layout = Layout(folder)
     if not layout.is_locked():
-        # No supervisor is running. If one was killed, its servers may still be running,
-        # so stop any that remain.
+        # No supervisor process is running. A killed supervisor may have left servers
+        # running, so stop any such servers.
         return ["leftovers"] if sweep(layout.folder) else None
     pid = layout.supervisor_pid()
     reply = call_control(layout.control, "shutdown", DOWN_TIMEOUT_S)
@@ -153,8 +155,9 @@ def _start_error(reply: dict[str, Any] | None, layout: Layout) -> CentralError:
 
 async def run_rung(settings: Settings, on_ready: OnReady) -> list[str]:
     """Run a topology until shutdown, and return the names of the stopped components."""
-    # Import `compose` here, because it loads all the server modules. Commands that
-    # start no servers should not pay for that.
+    # Import `compose` inside this function, because the import loads all server
+    # modules. At module level, the import would slow down commands that start no
+    # servers.
     from chandlery.central_baseline.composition.compose import compose
 
     layout = Layout(settings.folder)

@@ -118,11 +118,11 @@ class ZoneSettings:
 
     @cached_property
     def by_length(self) -> Mapping[int, Sequence[tuple[int, Mapping[int, str]]]]:
-        """An index of the networks for longest-prefix matching.
+        """An index of the configured client networks, for longest-prefix matching.
 
-        For each IP version, it lists the prefix lengths in use, longest first, each
-        with a map from prefix to region. A query needs one lookup per length, however
-        many networks there are.
+        The index maps each IP version to a list of (prefix length, table) pairs,
+        longest prefix first. Each table maps network prefixes to regions. Finding a
+        client's region therefore takes at most one lookup per prefix length.
         """
         found: dict[int, dict[int, dict[int, str]]] = {4: {}, 6: {}}
         for text, region in self.networks.items():
@@ -138,8 +138,10 @@ class ZoneSettings:
         }
 
     def longest_prefix(self, address: str) -> int:
-        """Return the longest prefix length among the configured networks that have the
-        same IP version as `address`. Later bits of an address never affect its region.
+        """Return the longest prefix length of any configured client network.
+
+        Only networks with the same IP version as `address` count. Address bits beyond
+        this length never affect which region is chosen.
         """
         lengths = self.by_length[_address(address).version]
         return lengths[0][0] if lengths else 0
@@ -260,8 +262,8 @@ SOA_TIMES = (1, 3600, 600, 86400, NOTHING_TTL_S)
 # A UDP payload of this size avoids IP fragmentation on almost all networks.
 UDP_BYTES = 1232
 CLIENT_SUBNET = 8
-# The DNS response code BADVERS is 16. The EDNS record holds only the bits above the
-# lowest four, so the value to store there is 1.
+# The DNS response code BADVERS is 16. An EDNS record stores the response code without
+# its lowest four bits, so the stored value is 16 >> 4 = 1.
 BAD_VERSION = 1
 ANY_CLASS = 255
 DNSSEC_OK = 0x8000
@@ -302,8 +304,10 @@ class Subnet:
         return str(ipaddress.ip_address(whole))
 
     def option(self, scope: int) -> EDNSOption:
-        """Build the EDNS client subnet option for the response. `scope` is the prefix
-        length of the client network for which resolvers may reuse the answer.
+        """Build the EDNS client subnet option for a DNS response.
+
+        `scope` is a prefix length. Resolvers may reuse the answer for all clients whose
+        addresses share a prefix of that length.
         """
         head = self.family.to_bytes(2) + bytes((self.bits, scope))
         return EDNSOption(CLIENT_SUBNET, head + self.address)

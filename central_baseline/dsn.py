@@ -39,16 +39,17 @@ _DRIVER_OPTIONS = {
     *("sslpassword", "sslnegotiation", "target_session_attrs", "krbsrvname", "gsslib"),
     *("ssl_min_protocol_version", "ssl_max_protocol_version"),
 }
-# These libpq options are accepted in a URL but not forwarded in the URL for asyncpg.
-# Either the shop configures them separately, or asyncpg does not use them.
+# Users may put these libpq options in a database URL, but the options are removed
+# before the URL is passed to asyncpg. The shop configures some of them separately, and
+# asyncpg does not use the others.
 _TUNING = {
     *("connect_timeout", "client_encoding", "fallback_application_name", "keepalives"),
     *("keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"),
     *("sslcompression", "sslsni", "sslkeylogfile", "gssdelegation"),
     *("load_balance_hosts", "min_protocol_version", "max_protocol_version"),
 }
-# asyncpg does not support these libpq options. Each option maps to the values for which
-# ignoring it is harmless, and any other value is an error.
+# asyncpg does not support these libpq options. For each option, this dict lists the
+# values that are safe to ignore. Any other value is an error.
 _UNSUPPORTED: Mapping[str, tuple[str, ...]] = {
     "channel_binding": ("disable", "prefer"),
     "gssencmode": ("disable", "prefer"),
@@ -76,8 +77,10 @@ class InvalidDsn(ValueError):
 
 @dataclass(frozen=True, repr=False)
 class Dsn:
-    """Connection options, keyed by libpq keyword. Unknown keys are sent to the server
-    as settings.
+    """A parsed PostgreSQL connection URL, stored as a mapping of libpq keywords to
+    values.
+
+    Options that libpq does not define are sent to the server as session settings.
     """
 
     options: Mapping[str, str]
@@ -216,9 +219,9 @@ class ShopNames:
     database: str = "shop"
 
     def __post_init__(self) -> None:
-        # PostgreSQL truncates names to 63 bytes, so the limit of 55 leaves room for the
-        # role suffix "_auditor". PostgreSQL also reserves role names that start with
-        # pg_.
+        # PostgreSQL truncates names to 63 bytes. The database name may have only 55,
+        # because a role name is formed by appending "_auditor" to it. The prefix pg_ is
+        # rejected because PostgreSQL reserves it for system roles.
         is_plain = re.fullmatch(r"(?!pg_)[a-z_][a-z0-9_-]{0,54}", self.database)
         if not is_plain or self.database in ("auditor", "public", "none"):
             raise InvalidDsn(

@@ -111,10 +111,10 @@ def status_lines(rung: str, found: dict[str, Any]) -> list[str]:
 def meaning(
     components: Sequence[Mapping[str, Any]], copies: Copies | None = None
 ) -> list[str]:
-    """Return sentences that tell the operator how stopped servers and missing standbys
-    affect the shop.
+    """Describe the impact of the current outages, as sentences for the operator.
 
-    `components` is the supervisor's list of servers and their states.
+    The sentences cover stopped servers and missing standby databases. `components`
+    lists the servers and their states, as reported by the process supervisor.
     """
     roles: dict[str, dict[str, bool]] = defaultdict(dict)
     for entry in components:
@@ -264,8 +264,8 @@ class _Operator:
             name
             for role in ROLLING
             for name in roles
-            # Restart the cache even though there is only one. Without the cache, the
-            # shop keeps working and reads are only slower.
+            # Servers without a redundant peer are skipped, except for the cache. The
+            # shop keeps working while the cache restarts, although reads are slower.
             if roles[name] == role and (counts[role] > 1 or role == "cache")
         ]
         if not found:

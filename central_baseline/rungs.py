@@ -69,8 +69,10 @@ class Rung:
 
     @property
     def dns_regions(self) -> tuple[str, ...]:
-        """The regions to which DNS can direct clients: those with an edge cache, or
-        else those with a load balancer.
+        """The regions to which DNS can direct clients.
+
+        These are the regions with an edge cache. If there are no edge caches, they are
+        the regions with a load balancer.
         """
         return self.regions or self.web_regions
 

@@ -89,11 +89,13 @@ class Plan:
     durability: str
     software: Mapping[str, str]
     scalers: dict[str, Scaler] = field(default_factory=dict)
-    # These tasks, such as autoscaling, run every second while the topology is up.
+    # Background tasks, such as autoscaling. The supervisor calls each task once per
+    # second while the shop is running.
     background: Sequence[Callable[[Fleet], Awaitable[None]]] = ()
     # This is the content of admin.json, which includes a token and a password.
     admin: Mapping[str, Any] = field(default_factory=dict, repr=False)
-    # This runs before any component starts, for example to set up an existing database.
+    # A callback that runs before any server starts. For example, it can install the
+    # shop on an existing database.
     before: Callable[[], Awaitable[None]] = _nothing
     # Returns True once the shop can serve requests. It is polled after all servers have
     # started, because they may still be connecting to each other.
@@ -171,10 +173,10 @@ class Supervisor(ComponentSupervisor):
         return super().stop()
 
     def stop_order(self) -> list[list[Component]]:
-        """Return the groups of components to stop, in reverse start order.
+        """Return the groups of servers to stop, in the reverse of their start order.
 
-        A server that was added by scaling is stopped together with the other servers of
-        its kind.
+        Servers added by scaling are not in the start plan. Each of them is stopped
+        together with the planned servers that have the same role.
         """
         known = {c.name for stage in self.plan.stages for c in stage}
         added = [c for c in self.components.values() if c.name not in known]

@@ -122,7 +122,9 @@ def _origins(rung: Rung, port: int) -> tuple[str, ...]:
 
 @dataclass
 class _Shape:
-    """A topology's components and the connections between them."""
+    """The servers of a shop deployment, their start order, and the network connections
+    between them.
+    """
 
     start_groups: list[list[list[Component]]]
     entrance: str  # Customers connect to the component with this name.
@@ -179,8 +181,9 @@ def _database_links(apps: list[Component], database: DatabasePart) -> list[Link]
 
 
 async def _install(plan: Plan, settings: Settings, secrets: Secrets) -> None:
-    """Install the shop on an existing database server, and record the server's version
-    and durability settings in the plan.
+    """Install the shop on the user's existing PostgreSQL server, if there is one.
+
+    The server's version and durability settings are recorded in `plan`.
     """
     if settings.database_dsn is None:
         return

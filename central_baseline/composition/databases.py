@@ -65,7 +65,10 @@ ETCD_SETTING = "CHANDLERY_ETCD_HOSTS"
 
 @dataclass(frozen=True, repr=False)
 class Access:
-    """One app server's database URL, and the sidecar processes needed to reach it."""
+    """Describes how one app server connects to the database.
+
+    It holds the database URL and any sidecar processes, such as a database proxy.
+    """
 
     primary_dsn: str
     beside: list[ServerProcess] = field(default_factory=list)
@@ -78,12 +81,14 @@ class DatabasePart:
     # Processes of a single-server database, in start order. The list is empty for a
     # Patroni cluster.
     servers: list[ServerProcess]
-    # This list is empty if the user provides an existing PostgreSQL server.
+    # Database servers for the process supervisor to run. The list is empty if the user
+    # provides an existing PostgreSQL server.
     components: list[Component]
     addresses: dict[str, str]  # Maps each database component's name to its host:port.
     audit_dsn: str
     durability: str
-    # Given an app server's name, returns how that app server connects to the database.
+    # A function that takes an app server's name and returns the database connection
+    # details for that app server.
     access: Callable[[str], Access]
     replica_dsns: tuple[str, ...] = ()
     # Maps each cluster node's name to the URL of its Patroni REST API.
@@ -163,9 +168,9 @@ def elected_cluster(
 class ClusterSetup:
     """Initializes a Patroni cluster by connecting to its current primary.
 
-    The setup creates the roles, the database and the schema. It also updates the
-    settings that Patroni stores for the cluster, because Patroni otherwise keeps the
-    values from the cluster's first start.
+    The setup creates the roles, the database and the schema. It also updates Patroni's
+    stored cluster settings. Without this update, Patroni would keep the settings from
+    the cluster's first start.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -204,8 +209,8 @@ def _places(layout: Layout, count: int) -> list[NodePlace]:
     places = []
     for number in range(1, count + 1):
         name = f"db{number}"
-        # Reuse the same ports on every start, because Patroni saves them in the
-        # cluster's persistent state.
+        # Reuse the same ports on every start, because Patroni saves the port numbers in
+        # the cluster's persistent state.
         postgres, rest, raft = layout.kept_ports(name, 3)
         folder = layout.folder / name
         log = layout.log(name)

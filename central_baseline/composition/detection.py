@@ -20,9 +20,9 @@ from chandlery.central_baseline.servers.haproxy import (
 from chandlery.central_baseline.servers.patroni import LEASE_S, SILENCE_S
 
 SHORTEST_S, LONGEST_S = 1.0, 600.0
-# The detection timeout is divided into this many equal parts. Detecting a failure takes
-# two failed health checks, and each involves two waits: the interval before the check,
-# and the check's own timeout.
+# The failure detection timeout is divided into four equal parts. A server counts as
+# failed after two failed health checks. Each check takes two parts: one for the pause
+# before the check, and one for waiting for the response.
 PARTS = 4
 
 
@@ -39,14 +39,15 @@ class Detection:
     balancer: HealthChecks = APP_CHECKS
     # Health check timing of the proxy that routes connections to the primary database.
     proxy: HealthChecks = PRIMARY_CHECKS
-    # Seconds between the DNS servers' health checks of the regional entry points (edge
-    # caches or load balancers).
+    # Seconds between health checks. The DNS servers run these checks against each
+    # region's edge cache or load balancer.
     look_every_s: float = 0.5
     look_patience_s: float = 1.0
 
     def said_of(self, rung: Rung) -> str:
-        """Describe the timeouts for a report, or return "" if the topology has no
-        failure detection.
+        """Describe the failure detection timeouts as text for a benchmark report.
+
+        Return "" if the deployment topology has no failure detection.
         """
         found = []
         if rung.replicas:
@@ -90,5 +91,5 @@ def detection_for(rung: Rung, seconds: float | None) -> Detection:
 
 
 def _twice(seconds: float) -> str:
-    """Describe two consecutive health checks that each time out after `seconds`."""
+    """Format the duration of two consecutive health check timeouts, as in "2 x 1 s"."""
     return f"2 x {seconds:g} s"

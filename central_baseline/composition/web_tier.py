@@ -145,8 +145,10 @@ class WebServer(PythonServer):
         cores: frozenset[int] | None = None,
         joined: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Create the web server. `joined` is an optional callback that is awaited after
-        each start, for example to wait until a load balancer routes to this server.
+        """Create the web server.
+
+        The optional callback `joined` is awaited after each start. For example, the
+        callback can wait until a load balancer routes requests to this server.
         """
         super().__init__(settings, folder / f"{settings.name}-{name}.json", log)
         self.name = name
@@ -160,8 +162,9 @@ class WebServer(PythonServer):
         This check ignores whether the database is reachable, because restarting the web
         server would not fix a database outage.
         """
-        # Query this worker's own admin port. Several workers may share the public port,
-        # so another worker could respond there.
+        # Send the health check to this worker process's private admin port. The public
+        # port may be shared by several workers, so a different worker could respond
+        # there.
         settings = self.settings
         status = await http_status(settings.admin_host, settings.admin_port, "/health")
         return status == 200
@@ -216,8 +219,10 @@ class WebTier:
     origins: tuple[str, ...] = ()
 
     def servers(self, name: str, port: int) -> list[ServerProcess]:
-        """Return the processes of one app server: any sidecar (the database proxy) and
-        the web workers. All web workers listen on `port`.
+        """Return the processes that make up one app server.
+
+        These are the web worker processes, which all listen on `port`, and the database
+        proxy if there is one.
         """
         access = self.database.access(name)
         size = self.rung.web
@@ -275,7 +280,7 @@ MakeServer = Callable[[str, int], Component]
 class Balancers:
     """A client that sends each HAProxy runtime API call to every load balancer.
 
-    A load balancer that is down is skipped. It does not miss the change, because it
+    Load balancers that are down are skipped. Skipping is safe, because a load balancer
     reads the current list of app servers when it restarts.
     """
 
@@ -318,8 +323,8 @@ class WebScaler:
     ) -> None:
         """Create the scaler.
 
-        `members` maps app server names to addresses, and the scaler modifies it in
-        place. A load balancer that restarts is configured from this mapping.
+        `members` maps app server names to addresses. The scaler updates this dict in
+        place, so that a restarted load balancer gets the current list of app servers.
         """
         self._members = members
         self._balancer = balancer
@@ -436,8 +441,9 @@ def load_of(stats: Sequence[Mapping[str, str]]) -> tuple[int, int]:
 class Autoscaler:
     """Adjusts the number of app servers to the load.
 
-    The process supervisor calls the method `look` periodically. Each change is logged
-    to the file at the path `bill`.
+    The process supervisor runs the autoscaler periodically by calling its `look`
+    method. The constructor's parameter `bill` is the path of a log file for the scaling
+    decisions.
     """
 
     def __init__(
@@ -539,10 +545,11 @@ def balanced_tier(tier: WebTier, count: int, public_port: int) -> BalancedTier:
 
 NAME = "shop.test"
 NAME_SERVERS = 2
-# This environment variable overrides the origin server address to which each edge cache
-# forwards requests. Its format is "edge-eu=host:port,edge-us=host:port".
+# Each edge cache forwards requests to the origin server. This environment variable
+# overrides the origin's address, per edge cache. Its format is
+# "edge-eu=host:port,edge-us=host:port".
 UPSTREAMS_SETTING = "CHANDLERY_EDGE_UPSTREAMS"
-# For each region, this lists all regions from nearest (itself) to farthest.
+# Maps each region to all regions sorted by distance, starting with the region itself.
 DISTANCES = {
     "eu": ("eu", "us", "ap"),
     "us": ("us", "eu", "ap"),
@@ -560,8 +567,8 @@ class EdgePart:
     name_servers: list[Component] = field(default_factory=list)
     endpoints: list[Endpoint] = field(default_factory=list)
     links: list[Link] = field(default_factory=list)
-    # Details of the DNS setup (domain name, name server addresses and client networks),
-    # which are written to admin.json.
+    # The shop's domain name, the name server addresses and the client networks. These
+    # values are written to the deployment's admin.json file.
     addresses: dict[str, object] = field(default_factory=dict)
 
 
@@ -576,10 +583,10 @@ def edge_part(
     origin_port: int,
     detection: Detection = DEFAULT_DETECTION,
 ) -> EdgePart:
-    """Build an edge cache for each region, and the name servers.
+    """Build an edge cache for each region, and the DNS servers.
 
-    A DNS answer contains no port. The edge caches therefore listen on the same port
-    number as the origin server, so that the shop's domain can resolve to any of them.
+    The edge caches listen on the same port number as the origin server. DNS can direct
+    a client to any of these servers, but cannot tell the client which port to use.
     """
     part = EdgePart()
     edges = {}
@@ -632,10 +639,10 @@ def nearest_first(regions: Sequence[str]) -> dict[str, tuple[str, ...]]:
 def _add_name_servers(
     part: EdgePart, layout: Layout, edges: Mapping[str, Edge], detection: Detection
 ) -> None:
-    """Add the DNS servers to `part`.
+    """Create the shop's DNS servers and add them to the given `EdgePart`.
 
-    `edges` holds the regional entry points (edge caches or load balancers) by component
-    name. The DNS servers check their health and answer queries with their addresses.
+    `edges` maps server names to the regional edge caches or load balancers. The DNS
+    servers run health checks against these servers, and direct clients to them.
     """
     regions = [edge.region for edge in edges.values()]
     networks = {f"127.{n}.0.0/16": r for n, r in enumerate(regions, start=1)}

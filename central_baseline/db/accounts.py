@@ -58,8 +58,9 @@ WITH {SWEPT}, made AS (
 )
 SELECT id FROM made
 """
-# This statement creates or updates accounts in bulk. The `login` column (the
-# case-folded name) is left NULL if another account already has the same value.
+# This statement creates or updates accounts in bulk. The `login` column holds the
+# case-folded account name. The column is left NULL if another account already has the
+# same case-folded name.
 _PROVISION = """
 INSERT INTO accounts (name, login, roles, delivery)
 SELECT name, CASE WHEN NOT EXISTS (SELECT FROM accounts a WHERE a.login = new.login)
@@ -172,8 +173,8 @@ async def session_account(database: Readable, token: str) -> Account | None:
 
 
 async def read_changes(database: Readable) -> tuple[int, list[int]]:
-    """Return a counter of all session and role changes, and the ids of the accounts
-    that the most recent changes affected.
+    """Return the total number of session and role changes so far, and the ids of the
+    most recently changed accounts.
     """
     rows = await database.read("SELECT changes, changed_accounts FROM shop_state")
     return rows[0]["changes"], rows[0]["changed_accounts"]
@@ -226,8 +227,8 @@ async def read_owed(database: Readable, account: Account) -> int:
         Party.OWNER in account.roles,
         TILL,
     )
-    # The sum is NULL when reading from a standby to which the account has not been
-    # replicated yet.
+    # The query returns NULL if it runs on a standby database that has not received this
+    # account yet.
     owed: int = rows[0]["owed"] or 0
     return owed
 
@@ -250,10 +251,11 @@ async def provision(
     roles: Sequence[str],
     delivery: bytes | None,
 ) -> list[tuple[int, str, str]]:
-    """Create accounts with one session each, and return (id, name, token) for each.
+    """Create accounts in bulk, with one session each. Return (account id, name, session
+    token) for each account.
 
-    An account that already exists keeps its id and gets the given roles and delivery
-    address.
+    If an account already exists, it keeps its id. Its roles and delivery address are
+    set to the given values.
     """
     try:
         return await _provision(database, names, roles, delivery)
@@ -374,9 +376,9 @@ async def close_account(database: Database, account_id: int) -> None:
     balance, or owns the shop.
     """
     async with database.transaction() as connection:
-        # `note_change` locks the `shop_state` row, and the account row is locked
-        # afterwards. Ownership transfers lock in the same order, which avoids
-        # deadlocks.
+        # Lock the `shop_state` row before the account's row (the SQL function
+        # `note_change` takes the first lock). Transfers of the shop's ownership lock
+        # the rows in the same order, which avoids deadlocks.
         await connection.execute("SELECT note_change($1)", account_id)
         await connection.execute(
             "UPDATE shop_state SET offered_by = NULL, offered_to = NULL "
@@ -386,8 +388,8 @@ async def close_account(database: Database, account_id: int) -> None:
         account = await connection.fetchrow(
             "SELECT owed, roles FROM accounts WHERE id = $1 FOR UPDATE", account_id
         )
-        # The account's row is now locked, which blocks purchases by this account. No
-        # new order can therefore appear after open orders are counted here.
+        # Count the account's open orders. The account's row is locked, so the account
+        # cannot place a new order after this count.
         waiting = await connection.fetchval(
             "SELECT count(*) FROM orders WHERE account_id = $1 AND status <> ALL($2)",
             account_id,
@@ -443,9 +445,10 @@ WHERE id = $1 RETURNING id, name, roles
 async def offer_shop(
     database: Database, account: Account, to: str | None
 ) -> Rejected | None:
-    """Offer the shop's ownership to another account, whose name is given in `to`.
+    """Offer to transfer the shop's ownership to another account.
 
-    If `to` is None, withdraw the pending offer.
+    The parameter `to` is the recipient's account name. Pass None to withdraw the
+    pending offer.
     """
     async with database.transaction() as connection:
         await connection.execute(_LOCK)

@@ -55,8 +55,8 @@ class IdempotencyKey:
     async def is_made(self, connection: asyncpg.Connection) -> bool:
         """Return True if a change with this idempotency key has already been applied.
 
-        If another transaction with the same key is still in progress, the caller's
-        transaction fails with the exception StillUnderWay.
+        Another transaction with the same key may still be in progress. In that case,
+        the caller's transaction fails with the exception StillUnderWay.
         """
         mine = (self.account_id, self.reference)
         await connection.execute("SELECT take_turns($1, ARRAY[$2::bytea])", *mine)
@@ -66,7 +66,7 @@ class IdempotencyKey:
         return bool(made)
 
     async def note(self, connection: asyncpg.Connection) -> None:
-        """Record the key as used, within the caller's transaction."""
+        """Mark this idempotency key as used, as part of the caller's transaction."""
         await connection.execute(
             "SELECT spend($1, $2)", self.account_id, self.reference
         )
@@ -81,9 +81,9 @@ async def read_catalogue(database: Readable) -> tuple[Catalogue, bool]:
 async def read_with_orders(database: Readable) -> tuple[Catalogue, bool, list[int]]:
     """Return the catalogue, whether the shop is paused, and the latest order ids.
 
-    There are up to `NEWEST_ORDERS` ids, highest first. They come from the same database
-    snapshot as the catalogue, so they show which purchases have already been subtracted
-    from the stock levels.
+    The list has up to `NEWEST_ORDERS` order ids, highest first. The ids and the
+    catalogue come from the same database snapshot. The catalogue's stock levels
+    therefore already reflect the listed orders.
     """
     row = (await database.read(_WITH_NEWEST_ORDERS))[0]
     return catalogue_of(row), row["paused"], row["newest"]

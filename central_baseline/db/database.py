@@ -74,11 +74,13 @@ _IS_URGENT = ContextVar("is_urgent", default=False)
 
 @contextmanager
 def urgent() -> Iterator[None]:
-    """Give statements in this block first place in the queue for a pooled connection.
+    """Give the SQL statements inside this `with` block priority when they wait for a
+    pooled connection.
 
-    Use this for the few reads that all requests depend on, such as health checks and
-    catalogue refreshes. If those reads queued during an overload, healthy databases
-    would appear dead and every catalogue request would be delayed.
+    Use this only for reads that all requests depend on, such as health checks and
+    catalogue refreshes. During an overload, a delayed health check would make a healthy
+    database appear dead. A delayed catalogue refresh would hold up every catalogue
+    request.
     """
     token = _IS_URGENT.set(True)
     try:
@@ -153,8 +155,8 @@ class Pool(Generic[C]):
                 await slot
         except BaseException:
             if slot.done() and not slot.cancelled():
-                # The wait timed out or was cancelled just after this task was granted a
-                # pool slot. Give the slot back.
+                # This task was granted a slot in the connection pool, but then timed
+                # out or was cancelled. Return the unused slot to the pool.
                 self._return_slot()
             with suppress(ValueError):
                 self._waiting.remove(slot)
@@ -180,7 +182,9 @@ class DatabaseUnavailable(Exception):
 
 
 class Overloaded(Exception):
-    """No connection or lock became free in time, so this request had no effect."""
+    """The request timed out while waiting for a database connection or a lock. The
+    request had no effect.
+    """
 
 
 class OutcomeUnknown(Exception):
@@ -194,14 +198,14 @@ class StillUnderWay(OutcomeUnknown):
 
 
 class ReferenceClosed(Exception):
-    """Nothing was written, because the request's idempotency key (its "reference") was
-    cancelled or had already been used for a different change.
+    """The write was rejected because its idempotency key (called "reference") is no
+    longer usable. The key was either cancelled or already used for a different change.
     """
 
 
 class PremiseFailed(Exception):
-    """The data that a write was based on has changed. The caller must read it again and
-    retry.
+    """A write failed because the data changed after the caller had read it. The caller
+    must read the data again and retry.
     """
 
 
@@ -263,8 +267,8 @@ def outcome_of(error: BaseException) -> Exception | None:
 
 
 def is_refused(error: BaseException) -> bool:
-    """Return True if the database rejected the statement and rolled it back, so that a
-    different statement may still succeed.
+    """Return True if the error means that the database rejected one statement and
+    rolled it back. Other statements may still succeed.
     """
     refusals = (PremiseFailed, ReferenceClosed, StillUnderWay, asyncpg.PostgresError)
     return isinstance(error, refusals) or isinstance(error.__cause__, _NO_LOCK)
@@ -272,10 +276,10 @@ def is_refused(error: BaseException) -> bool:
 
 @contextmanager
 def one_at_a_time() -> Iterator[None]:
-    """Convert a lock timeout in this block to the exception StillUnderWay.
+    """Raise StillUnderWay if a database lock times out inside this `with` block.
 
-    The lock may be held by an earlier attempt at the same change, and that attempt may
-    still commit.
+    That exception tells the client that the outcome is unknown. An earlier attempt at
+    the same write may be holding the lock, and may still commit.
     """
     try:
         yield
@@ -295,9 +299,9 @@ STATEMENT_TIMEOUT_S = 10.0
 LOCK_TIMEOUT_MS = 3000
 STATEMENT_CACHE = 200
 
-# TCP keepalive settings: idle seconds, seconds between probes, and number of probes. A
-# commit is never cancelled, so only keepalives free its connection if the server goes
-# silent.
+# TCP keepalive settings: idle seconds, seconds between probes, and number of probes.
+# The shop never cancels a commit. Without keepalives, a commit would hold its
+# connection forever if the database server went silent.
 KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 3, "TCP_KEEPCNT": 3}
 
 Row: TypeAlias = Any  # This is asyncpg.Record, which has no type annotations.
@@ -359,9 +363,9 @@ async def connected(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
 async def is_pooled(connection: asyncpg.Connection, first: str = "") -> bool:
     """Return True if the connection goes through a pooler such as PgBouncer.
 
-    A pooler is recognized because the process id that it announces differs from
-    `pg_backend_pid()`. `first` is optional SQL to run before the check, in the same
-    round trip.
+    The check compares the process id announced at connection time with
+    `pg_backend_pid()`. The two differ behind a pooler. The parameter `first` is
+    optional SQL to run before the check, in the same round trip.
     """
     query = f"SELECT WHERE pg_backend_pid() = {connection.get_server_pid()}"
     status: str = await connection.execute(first + query)
@@ -381,12 +385,12 @@ class Database:
     ) -> None:
         """Create the connection pool.
 
-        `patience_s` is the read timeout in seconds. If it is set, failed reads are not
-        retried.
+        `patience_s` is an optional read timeout in seconds. With a read timeout, failed
+        reads are not retried.
 
-        If `is_primary` is true, connections to read-only servers are rejected. This
-        guards against a proxy that still routes to a former primary, which may lack
-        recently acknowledged writes.
+        If `is_primary` is true, the pool refuses to use a read-only server. After a
+        failover, the database proxy may still route to the former primary. That server
+        may lack recently acknowledged writes.
         """
         self._dsn = dsn
         self._wanted = "read-write" if is_primary else None
@@ -557,8 +561,9 @@ class Database:
         except TimeoutError as error:
             raise ConnectionError("the connection attempt timed out") from error
         if has_pooler and statement_cache:
-            # Reconnect without prepared statements. A connection pooler may run each
-            # transaction on a different server connection, where they do not exist.
+            # Reconnect with prepared statements disabled. A prepared statement exists
+            # on only one server connection, but a connection pooler may use a different
+            # server connection for each transaction.
             connection.terminate()
             self._statement_cache = 0
             return await self._connect()
@@ -646,8 +651,9 @@ REPLICA_TIMEOUT_S = 1.0
 MAX_WRITERS = 50_000
 NOBODY = 0  # Placeholder account id for requests from visitors who are not logged in.
 
-# This query returns the primary's WAL position. It returns no row on a standby, which
-# it can reach if the proxy still routes to a former primary.
+# This query returns the primary's WAL position, or no row if it runs on a standby. It
+# can run on a standby after a failover, while the database proxy still routes to the
+# former primary.
 _PRIMARY_POSITION = """
 SELECT pg_current_wal_lsn() AS position WHERE NOT pg_is_in_recovery()
 """
@@ -697,8 +703,8 @@ class ReadRouter:
         # This is the primary's WAL position at the last successful check.
         self._noted: int | None = None
         self._noted_at = -math.inf
-        # For each cluster node, whether it was a standby when the primary last
-        # responded to a health check.
+        # One flag per database node. A flag is True if the node was a standby at the
+        # time of the primary's last successful health check.
         self._followed = [False] * len(self._replicas)
         self._has_primary = True  # Assume that there is a primary until a check fails.
         self._last_resort: list[Database] = []
@@ -716,8 +722,10 @@ class ReadRouter:
 
     @property
     def copies(self) -> Sequence[Database]:
-        """One connection pool per cluster node, in the configured order. These pools
-        bypass the database proxy. The list is empty if there are no replicas.
+        """One connection pool for each database node, in the configured order.
+
+        These pools connect to the nodes directly, not through the database proxy. The
+        list is empty if there are no replicas.
         """
         return self._replicas
 
@@ -739,9 +747,9 @@ class ReadRouter:
         """Return the database nodes that can serve the catalogue while there is no
         primary.
 
-        These nodes have reached the primary's last recorded WAL position, and are
-        sorted by position, highest first. Do not read orders from them, because changes
-        after that position may still be rolled back.
+        Each returned node has reached the primary's last recorded WAL position. The
+        node with the highest position comes first. Do not read orders from these nodes,
+        because their newest changes may still be rolled back.
         """
         return self._last_resort if self.unseen_s <= LAST_RESORT_S else []
 
@@ -761,9 +769,9 @@ class ReadRouter:
     def reader(self, account_id: int, written_ago_s: float | None = None) -> Readable:
         """Choose the primary or a replica for a read by the given account.
 
-        `written_ago_s` is the number of seconds since the client's last write, as
-        reported by the client. It is needed because another app server may have handled
-        that write.
+        `written_ago_s` is the number of seconds since the client's last write. The
+        client reports this value, because a different app server may have handled the
+        write.
         """
         now = time.monotonic()
         ago_s = now - self._writers.get(account_id, -STALE_S)
@@ -772,9 +780,8 @@ class ReadRouter:
         fresh = self._in_rotation(now)
         if not fresh or ago_s < STALE_S:
             return self._primary
-        # Use a nearby replica, and the same one for all reads of an account. Switching
-        # to a replica with more lag could make data that the account has already seen
-        # disappear.
+        # Use a nearby replica. An account always reads from the same replica, because
+        # another replica may lag more and lack data that the account has already seen.
         fresh = [replica for replica in fresh if not self._is_far(replica)]
         if not fresh:
             return self.newest()
@@ -819,8 +826,8 @@ class ReadRouter:
         """Query each database node's WAL position, and decide which replicas may serve
         reads.
 
-        A replica qualifies if it has replayed the WAL up to the position that the
-        primary had at the previous check.
+        Each call records the primary's WAL position. A replica may serve reads if it
+        has reached the position recorded by the previous call.
         """
         primary, *seen = await asyncio.gather(
             self._position(self._primary, _PRIMARY_POSITION),
@@ -839,8 +846,8 @@ class ReadRouter:
             self._last_resort = []
         else:
             self._last_resort = self._replicas_at(self._noted, replayed)
-            # Exclude a former primary that has just returned, because its WAL may have
-            # diverged.
+            # Ignore nodes that were not standbys when the primary last responded. Such
+            # a node may be a restarted former primary, whose WAL may have diverged.
             replayed = [
                 at if followed else None
                 for at, followed in zip(replayed, self._followed, strict=True)

@@ -86,9 +86,9 @@ async def install(
     if "target_session_attrs" not in admin.options:
         admin = admin.replacing(target_session_attrs="read-write")
     async with connected(admin) as connection:
-        # `synchronous_commit` can be overridden per role and per database. It is
-        # therefore not checked here, but later on a connection with the app servers'
-        # role.
+        # Do not check `synchronous_commit` here, because PostgreSQL can override this
+        # setting per role and per database. The setting is checked below, after logging
+        # in with the app servers' role.
         await inspect_server(connection, required=("fsync", "full_page_writes"))
         await _Installer(connection, admin, names, passwords).run()
     applied = await migrate(admin.replacing(dbname=names.database).url, names=names)
@@ -186,9 +186,10 @@ class _Installer:
             for name, comment in comments.items()
             if comment != self._mark
         ]
-        # An object without chandlery's identifying SQL COMMENT may still belong to the
-        # shop. Earlier releases wrote no COMMENT, and restoring a dump can lose it. So
-        # also look for the shop's tables before refusing.
+        # chandlery marks its database and roles with an SQL COMMENT. An unmarked
+        # database or role may still belong to the shop: earlier releases wrote no
+        # COMMENT, and restoring a dump can lose it. So look for the shop's tables
+        # before refusing to install.
         if foreign and not (database and await self._holds_a_shop()):
             raise RefusedError(
                 f"the server already has {' and '.join(foreign)}, which the shop did "
@@ -221,8 +222,9 @@ class _Installer:
             ):
                 return True
         except STATEMENT_FAILURES:
-            # The caller now tries to reset the role's password. If logging in still
-            # fails after that, `install` reports the error.
+            # The login failed, so the caller will try to reset the role's password. If
+            # the login fails again after the reset, the function `install` reports the
+            # error.
             return False
 
     async def _renew_passwords(self, marked: list[str]) -> None:
@@ -255,10 +257,11 @@ class _Installer:
         )
 
     async def _store_session_settings(self) -> None:
-        """Store the shop's session settings as defaults of its PostgreSQL role.
+        """Store the shop's session settings as defaults of the app servers' PostgreSQL
+        role.
 
-        This is needed behind a connection pooler in transaction mode, which does not
-        preserve a client's SET commands.
+        SET commands alone are not enough, because a connection pooler in transaction
+        mode does not preserve them.
         """
         names = self._names
         for name, value in session_settings().items():

@@ -37,9 +37,9 @@ CREATE TABLE IF NOT EXISTS schema_versions (
     applied_at timestamptz NOT NULL DEFAULT now()
 )
 """
-# The web tier may read and write rows but not alter tables, and the auditor may only
-# read. Every object is listed by name, because the database may also contain the user's
-# own tables.
+# Privileges of the shop's two PostgreSQL roles. The app servers' role may read and
+# write rows, but may not alter tables. The auditor role may only read. Every object is
+# listed by name, because the database may also contain the user's own tables.
 _GRANTS = """
 GRANT USAGE ON SCHEMA public TO "{web}", "{auditor}";
 GRANT SELECT, INSERT, UPDATE
@@ -55,9 +55,10 @@ GRANT SELECT ON shop_state, options, skus, orders, events, withdrawals, schema_v
 GRANT SELECT (id, name, roles, delivery, profile_version, owed) ON accounts
     TO "{auditor}";
 """
-# Migration SQL contains this cast from bytea to bigint, which needs PostgreSQL 18. For
-# older servers, it is replaced at run time by an equivalent expression. The migration
-# file cannot be edited instead, because existing databases store its checksum.
+# A migration file contains this cast from bytea to bigint, which needs PostgreSQL 18.
+# On older servers, the cast is replaced at run time by an equivalent expression. The
+# migration file itself must not change, because existing databases store the file's
+# checksum.
 _BYTEA_CAST = "substr(buyer_reference, 1, 8)::bigint"
 _PORTABLE_CAST = (
     "('x' || encode(substr(buyer_reference, 1, 8), 'hex'))::bit(64)::bigint"
@@ -125,11 +126,10 @@ async def migrate(
 
 
 async def has_shop(connection: asyncpg.Connection, names: ShopNames) -> bool:
-    """Return True if the database holds a shop installed by any release of this
-    program.
+    """Return True if any release of chandlery has installed a shop in this database.
 
-    The result is False if one of the shop's roles exists but cannot read the shop's
-    `schema_versions` table.
+    Return False if one of the shop's PostgreSQL roles exists but lacks permission to
+    read the `schema_versions` table.
     """
     try:
         return bool(

@@ -60,8 +60,8 @@ _DELIVERY_OF = (
 _SETTLED = "SELECT * FROM settled_orders($1, $2)"
 _CLOSE = "SELECT * FROM close_reference($1, $2)"
 REPLAY = "SELECT * FROM replay_orders($1, $2)"
-# This query reads an order after any concurrent update of it has finished, because FOR
-# UPDATE waits for the row lock. Taking the lock also makes the query a write
+# This query reads one order. FOR UPDATE makes the query wait until any concurrent
+# update of the order has finished. The row lock also makes the query a write
 # transaction.
 _BY_ID_SETTLED = f"{_BY_ID} FOR UPDATE"
 _PAGE_OF_ACCOUNT = (
@@ -80,8 +80,8 @@ _PAGE_OF_STATUS = (
 
 @dataclass(frozen=True)
 class Snapshot:
-    """The data needed to validate a purchase of one candle design by one buyer, read at
-    a single point in time.
+    """The database state needed to validate one purchase, such as the candle's price
+    and stock. All values are read at the same point in time.
     """
 
     catalogue_version: int
@@ -95,8 +95,9 @@ class Snapshot:
 class StoredOrder:
     """A row of the `orders` table.
 
-    `first_status` and `first_deadline_s` are the values from when the order was placed.
-    They are kept so that a retried purchase request gets the original response.
+    `first_status` and `first_deadline_s` hold the order's status and deadline at the
+    time of purchase. They are stored so that a retried purchase request gets the
+    original response.
     """
 
     id: int
@@ -110,8 +111,8 @@ class StoredOrder:
 class Purchase:
     """A purchase that has passed the business rules and is ready to be written.
 
-    Its timestamps are offsets from the moment of purchase. The database adds its
-    current time to them when it inserts the order.
+    Its timestamps are relative to the moment of purchase. When inserting the order, the
+    database makes them absolute by adding the current time.
     """
 
     account_id: int
@@ -149,16 +150,16 @@ async def place(database: Database, purchase: Purchase) -> StoredOrder:
 async def place_together(
     database: Database, purchases: Sequence[Purchase]
 ) -> list[StoredOrder | None]:
-    """Insert several purchases in one transaction, and return their orders.
+    """Insert several purchases in one transaction, and return one order per purchase.
 
-    If a purchase's idempotency key is already in use, its entry in the result is None.
-    The caller must then submit that purchase separately, with `place`. Raises
-    PremiseFailed and writes nothing if any purchase is based on stale data.
+    A result is None if the purchase's idempotency key is already in use. The caller
+    must then submit that purchase separately, with the function `place`. If any
+    purchase is based on stale data, nothing is written and PremiseFailed is raised.
     """
     once: dict[tuple[int, bytes], Purchase] = {}
     for purchase in purchases:
-        # Keep only the first purchase for each buyer and idempotency key, because any
-        # further ones are retries of it.
+        # Purchases with the same buyer and idempotency key are retries of one request,
+        # so keep only the first.
         once.setdefault(purchase.key, purchase)
     columns = zip(*map(_values_of, once.values()), strict=True)
     [row] = await database.write(_PLACE_TOGETHER, *columns)
@@ -173,7 +174,9 @@ async def place_together(
 
 
 def _placed_now(purchase: Purchase, order_id: int, now_s: int) -> StoredOrder:
-    """Build the stored order of a new purchase without reading its row back."""
+    """Build a `StoredOrder` for a newly inserted purchase, without querying the
+    database.
+    """
     decided = purchase.placed.order
     deadline_s = now_s + decided.deadline_s
     # Call the constructor directly, because `dataclasses.replace` is three times
@@ -213,11 +216,12 @@ def _values_of(purchase: Purchase) -> tuple[Any, ...]:
 async def replay(
     database: Database, account_id: int, reference: bytes
 ) -> StoredOrder | None:
-    """Count a retry of the purchase with the idempotency key `reference`, and return
-    the existing order, or None.
+    """Return the existing order for a retried purchase, and increment the order's retry
+    count.
 
-    Counting the retry is a write that waits for a durable commit. The response to a
-    retry therefore has the same durability guarantee as the original response.
+    `reference` is the purchase's idempotency key. Return None if no order has that key.
+    The increment is a write, so it waits for a durable commit. A retry is therefore
+    acknowledged with the same durability guarantee as the original request.
     """
     rows = await database.write(REPLAY, account_id, [reference])
     return stored_order(rows[0]) if rows else None
@@ -228,10 +232,10 @@ async def settled(
 ) -> list[StoredOrder]:
     """Return the buyer's orders that have the given idempotency keys (`references`).
 
-    The call first waits for any running purchase that uses one of the keys. So if a key
-    has no order in the result, no request that has reached the database will create
-    one. The result has the same durability guarantee as a newly placed order. Raises
-    StillUnderWay if the wait times out.
+    This function first waits until all in-progress purchases with these keys have
+    finished. A missing order therefore cannot appear later, unless another request
+    reaches the database. The returned orders are as durable as a newly placed order.
+    Raises StillUnderWay if the wait times out.
     """
     return _all(await database.write(_SETTLED, account_id, references))
 
@@ -239,11 +243,11 @@ async def settled(
 async def close(
     database: Database, account_id: int, reference: bytes
 ) -> list[StoredOrder]:
-    """Return the buyer's order with the idempotency key `reference`, after waiting for
-    any running purchase with that key.
+    """Return the buyer's order with the idempotency key `reference`, or block the key
+    if it is unused.
 
-    If there is no such order, block the key so that a delayed request cannot create
-    one.
+    This function first waits until any in-progress purchase with the key has finished.
+    Blocking the key prevents a delayed request from creating an order later.
     """
     return _all(await database.write(_CLOSE, account_id, reference))
 
@@ -431,9 +435,10 @@ async def place_batch(
 ) -> list[StoredOrder]:
     """Insert a batch of purchases that has passed the business rules.
 
-    The purchases' timestamps are offsets, to which the database adds its current time.
-    If orders already exist for all of the batch's idempotency keys, return those orders
-    instead. Raises PremiseFailed if the batch is based on stale data.
+    The purchases' timestamps are relative, and the database adds the current time to
+    them. If every purchase in the batch already has an order with the same idempotency
+    key, return the existing orders instead. Raises PremiseFailed if the batch is based
+    on stale data.
     """
     orders = [placed.order for placed in bought]
     rows = await database.write(
@@ -455,8 +460,8 @@ async def place_batch(
 async def replay_batch(
     database: Database, account_id: int, references: Sequence[bytes]
 ) -> list[StoredOrder]:
-    """Count a retry of the purchases with the given idempotency keys (`references`),
-    and return their existing orders.
+    """Return the existing orders for a retried batch of purchases, and increment their
+    retry counts. `references` holds the purchases' idempotency keys.
     """
     rows = await database.write(REPLAY, account_id, references)
     return [stored_order(row) for row in rows]
@@ -519,10 +524,10 @@ async def page_of_orders(
 
 
 async def read_ledger(database: Database) -> dict[str, object]:
-    """Return the shop's money totals.
+    """Return the shop's totals of money received, held in escrow, owed and paid out.
 
-    `conserved` is True if all money received is accounted for, and the escrow total
-    matches the event log.
+    The result's key `conserved` is True if two checks pass. The money received must
+    equal the sum of the other three totals. The escrow total must match the event log.
     """
     row = (await database.read(_LEDGER))[0]
     counts = dict(entry.split(":") for entry in row["orders"])

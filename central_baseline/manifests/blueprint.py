@@ -146,8 +146,8 @@ class Unit:
     role: str
     containers: tuple[Container, ...]
     ports: tuple[Port, ...] = ()
-    # Fixed IP address of these containers. It is set only if clients must reach them by
-    # IP address rather than by host name.
+    # Fixed IP address of this group of containers. The address is None if clients can
+    # use the group's host name instead.
     address: str | None = None
     region: str | None = None
     once: bool = False  # True for a job that runs once.
@@ -166,7 +166,7 @@ class Unit:
 
     @property
     def digest(self) -> str:
-        """A hash of the configuration files of all containers in this unit."""
+        """A hash of all configuration files in this group of containers."""
         texts = [file.text for container in self.containers for file in container.files]
         return hashlib.sha256("\0".join(texts).encode()).hexdigest()[:16]
 
@@ -188,8 +188,8 @@ class Blueprint:
     lesson: str
     units: list[Unit]
     allowed: list[Allowed] = field(default_factory=list)
-    # Allowed outbound connections to servers outside the deployment. Each key names a
-    # `Unit` (a group of containers), and the value lists the destination ports.
+    # Firewall exceptions for connections to external servers. The dict maps the name of
+    # a container group (`Unit`) to the destination ports that the group may connect to.
     outside: dict[str, tuple[int, ...]] = field(default_factory=dict)
 
     def unit(self, name: str) -> Unit:
@@ -215,17 +215,20 @@ class ManifestOptions:
     servers: int
     replicas: int
     etcd_hosts: tuple[str, ...] = ()
-    # Public IP addresses for the DNS servers to answer with. Each key is a region name,
-    # or "origin" for the origin server behind the edge caches.
+    # Public IP addresses that the DNS servers return to clients, keyed by region name.
+    # The special key "origin" holds the address of the origin server behind the edge
+    # caches.
     addresses: Mapping[str, str] = field(default_factory=dict)
     edge_port: int = 80  # HTTP port of each region's public IP address.
     domain: str = NAME
     # This is a superuser's URL for an existing PostgreSQL server.
     database_dsn: str | None = field(default=None, repr=False)
-    # True if the IP address behind a host name can change, as for Docker containers.
-    # HAProxy then re-resolves host names with its own DNS resolver. False for
-    # Kubernetes services, whose addresses are stable. These need the system resolver,
-    # because HAProxy's resolver does not know the cluster's search domains.
+    # True if a server's IP address can change while its host name stays the same, as in
+    # Docker. HAProxy then re-resolves host names with its built-in DNS resolver.
+    #
+    # False for Kubernetes, where service addresses are stable. HAProxy must use the
+    # system resolver there, because the built-in resolver does not know the cluster's
+    # search domains.
     names_move: bool = True
     # Names of the database and roles to create on an existing PostgreSQL server.
     names: ShopNames = DEFAULT_NAMES
@@ -287,8 +290,11 @@ def etcd_hosts(given: list[str]) -> tuple[str, ...]:
 
 @dataclass(frozen=True, repr=False)
 class ManifestSecrets:
-    """The shop's passwords and tokens, plus the Raft and cache passwords that are
-    needed only when the servers run on separate machines.
+    """The secrets of a container deployment.
+
+    Besides the shop's usual passwords and tokens, these include passwords for Patroni's
+    Raft traffic and for the cache. The two extra passwords are needed because the
+    servers may run on separate machines.
     """
 
     rung: Secrets
@@ -323,8 +329,9 @@ HERE = "127.0.0.1"
 WEB, ADMIN, PRIMARY, PROXY_HEALTH = 8080, 8081, 6432, 6433
 POSTGRES, AGENT, RAFT, CACHE, DNS = 5432, 8008, 2222, 6379, 5353
 PUBLIC_WEB, PUBLIC_DNS = 80, 53
-# Seconds for which a stopping app server keeps serving requests. This is longer than
-# with `chandlery central up`, because the load balancer runs on another machine.
+# Seconds for which an app server keeps serving requests after it is told to stop.
+# Containers get more time than local processes do, because their load balancer runs on
+# another machine.
 DRAIN_S = 5.0
 WEB_MEMORY_MB = 512
 # Memory limit of an nginx edge cache container. It includes the cached responses, which
@@ -361,9 +368,9 @@ def proxy_container(nodes: list[NodePlace], names_move: bool) -> Container:
         ("haproxy", "-db", "-f", f"{FILES}/haproxy.cfg"),
         Probe("http", PROXY_HEALTH, "/health"),
         (File("haproxy.cfg", text),),
-        # On SIGUSR1, HAProxy exits once the app server has closed its connections.
-        # SIGTERM would have no effect: HAProxy installs no handler for it, and a
-        # container's PID 1 ignores signals that have no handler.
+        # Stop HAProxy with SIGUSR1, which makes it exit once the app server has closed
+        # its connections. SIGTERM would not work. HAProxy is PID 1 in the container,
+        # and PID 1 ignores any signal for which it has no handler.
         stop_signal=SIGUSR1,
     )
 
@@ -510,7 +517,8 @@ dir {SCRATCH}
         ("valkey-server", f"{FILES}/valkey.conf"),
         Probe("tcp", CACHE),
         (File("valkey.conf", text, secret=True),),
-        # This limit covers Valkey and the Python process that runs its health check.
+        # The memory limit must leave room for the health check, which runs as a Python
+        # process in the Valkey container.
         memory_mb=128,
     )
     return Unit("cache", "cache", (valkey,), (Port("valkey", CACHE),))
@@ -568,15 +576,18 @@ def name_server_unit(number: int, options: ManifestOptions) -> Unit:
     return Unit(f"dns{number}", "dns", (dns,), ports)
 
 
-# First three octets of the Docker Compose subnet in which the shop's public entry
-# points get fixed IP addresses.
+# First three octets of a Docker Compose subnet. The shop's public-facing servers get
+# fixed IP addresses in this subnet.
 ADDRESSES = "172.28.7."
 FIRST_EDGE, ORIGIN_ADDRESS = 11, f"{ADDRESSES}10"
 
 
 def compose_addresses(options: ManifestOptions) -> dict[str, str]:
-    """Return the fixed IP addresses in the Docker Compose network of each region's
-    entry point and of the origin server.
+    """Assign fixed IP addresses in the Docker Compose network to the public-facing
+    servers.
+
+    The result has one address per region. If there are edge caches, the result also has
+    an address for the origin server.
     """
     found = {ORIGIN: ORIGIN_ADDRESS} if options.rung.regions else {}
     for number, region in enumerate(options.rung.dns_regions, start=FIRST_EDGE):
@@ -628,10 +639,10 @@ class _Builder:
             self._allow([name], apps, WEB)
 
     def _spread_over_regions(self) -> None:
-        """Distribute the servers of each kind over the regions, round-robin.
+        """Assign the servers of each kind to the regions in round-robin order.
 
-        Database nodes and etcd members need a quorum. They are spread over a third
-        region as well, so that no single region holds a majority of them.
+        Database nodes and etcd members also use an extra, third region. They need a
+        majority to operate, and a majority must survive the loss of any one region.
         """
         regions = self._rung.web_regions
         found: dict[str, str] = {}

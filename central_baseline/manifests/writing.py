@@ -39,8 +39,9 @@ from chandlery.common.documents import write_file, write_json
 
 HOLDER = Container("address", ("sleep", "infinity"), memory_mb=16, grace_s=1)
 IDLE = Container("done", ("sleep", "infinity"), memory_mb=16, grace_s=1)
-# If several containers publish the same port on one host, this offset is added to the
-# port number of all but the first.
+# Port offset that avoids conflicts when several containers publish the same port on one
+# host. The first container keeps the port number, and the others get higher numbers
+# based on this offset.
 SHARED = 8000
 NETWORKS = {
     "setup": ("data",),
@@ -161,16 +162,16 @@ class ComposeNetworks:
         return [name for name in names if has_balancer or name != "web"]
 
     def is_fixed(self, unit: Unit) -> bool:
-        """Return True if the unit's containers have a fixed IP address in the local
+        """Return True if this group of containers has a fixed IP address in the local
         Docker Compose network.
         """
         return unit.address is not None and unit.address.startswith(ADDRESSES)
 
     def published(self, unit: Unit, port: Port) -> int:
-        """Return the host port on which Docker publishes a container's public port.
+        """Return the host port to which Docker maps a container's public port.
 
-        If several containers have the same public port number, only the first keeps
-        that number.
+        If several containers want the same host port, the first container gets that
+        port and the others get higher port numbers.
         """
         assert port.public is not None
         names = [
@@ -179,9 +180,9 @@ class ComposeNetworks:
             if any(p.public == port.public for p in other.ports)
         ]
         place = names.index(unit.name)
-        # In a single-machine deployment (one with fixed local addresses), do not
-        # publish DNS on port 53. Many machines already run a resolver on that port, and
-        # external clients could not reach the returned addresses anyway.
+        # If all containers run on one machine, do not publish the DNS server on port
+        # 53. Many machines already run a resolver on that port. Also, the DNS answers
+        # would contain local addresses, which external clients cannot reach.
         is_taken = unit.role == "dns" and self.has_fixed_addresses
         return SHARED + port.public + place if place or is_taken else port.public
 

@@ -49,8 +49,8 @@ class Program:
     # path.
     setting: str
     wheel: str  # Name of the Python package that bundles the executable.
-    # Glob pattern for the executable's directory inside the Python package that bundles
-    # it. A * matches the CPU architecture.
+    # Directory of the executable, relative to the Python package that bundles it. The
+    # value is a glob pattern, in which * stands for the CPU architecture.
     inside: str
     minimum: tuple[int, ...]  # This is the oldest supported version.
     # These executables must be in the same directory as the program.
@@ -102,12 +102,12 @@ def check_system() -> None:
 
 
 def find(program: Program, data: Iterable[Path] = ()) -> Path:
-    """Return the path of an installed executable that meets the requirements in
-    `program`.
+    """Find an installed executable that meets the requirements in `program`, and return
+    its path.
 
-    `data` lists PostgreSQL data directories whose version the executable must match.
-    They need not exist yet. If no executable is suitable, raises UsageError with the
-    reason why each candidate was rejected.
+    For PostgreSQL, `data` lists the data directories. The executable must have the same
+    major version as any existing data. If no executable is suitable, the UsageError
+    explains why each candidate was rejected.
     """
     major = _major_version_of(data)
     if chosen := os.environ.get(program.setting):
@@ -216,8 +216,8 @@ def _tool_of(path: Path, tool: str) -> Path:
 
 
 def _candidates(program: Program) -> Iterator[Path]:
-    """Yield each executable on PATH that has the program's name, and then the
-    executable bundled in the program's Python package.
+    """Yield the possible locations of a server executable: first the matches on PATH,
+    and then the copy bundled in a Python package.
     """
     # Skip relative PATH entries, which would run a file from the user's working
     # directory.

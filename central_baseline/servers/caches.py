@@ -114,8 +114,9 @@ http {{
 def static_config(place: EdgePlace) -> str:
     """Return the nginx directives for the `location` blocks that serve cached files.
 
-    The directives add the X-Edge response header again. nginx does not inherit
-    `add_header` directives into a block that has one of its own.
+    The directives repeat the `add_header` line for the X-Edge response header. The
+    repetition is needed because an nginx block with its own `add_header` lines does not
+    inherit those of the enclosing block.
     """
     return f"{_STATIC}add_header X-Edge {place.region} always;\n"
 

@@ -36,7 +36,8 @@ from chandlery.common.processes.children import Command
 BACKEND = "app"
 MAX_CONNECTIONS = 4000
 MAX_REQUESTS_PER_SERVER = 256
-"""Maximum number of requests that one balancer has in progress at one app server."""
+"""Maximum number of concurrent requests that a load balancer sends to one app server.
+"""
 MAX_QUEUED_READS = 128
 """Queue length at which the load balancer starts to reject reads."""
 MAX_QUEUED = 512
@@ -64,8 +65,8 @@ class HealthChecks:
     every_ms: int = 500
     again_ms: int = 200  # Interval between health checks after a check has failed.
     patience_ms: int = 2000  # A check fails if its response takes longer than this.
-    # Timeout for connecting to a backend server on behalf of a client. Health checks
-    # use it too if it is shorter than their interval, `every_ms`.
+    # Timeout for connecting to a backend server when forwarding a client's request.
+    # Health checks use the smaller of this timeout and the check interval, `every_ms`.
     connect_ms: int = 1000
 
     @classmethod
@@ -73,9 +74,10 @@ class HealthChecks:
         """Return health check timings that detect an unresponsive server after the
         given number of seconds.
 
-        The check interval and the check timeout are each `seconds / parts`. The connect
-        timeout for client requests is the full `seconds`. With a shorter one, failed
-        client requests would make HAProxy detect the failure earlier than requested.
+        The check interval and the check timeout are each `seconds / parts`. Client
+        requests get the full `seconds` as their connect timeout. HAProxy also marks a
+        server as down when client requests fail, so a shorter connect timeout would
+        cause detection too early.
         """
         part_ms = max(1, int(seconds * 1000 / parts))
         return cls(part_ms, part_ms, part_ms, part_ms * parts)
@@ -103,7 +105,9 @@ def server_options(checks: HealthChecks) -> str:
 
 
 def _refusal(reason: str, message: str) -> str:
-    """Return HAProxy directive arguments for a 503 response in the web API's format."""
+    """Return the haproxy.cfg arguments that make HAProxy send a 503 response. The
+    response body has the same JSON format as the shop's own errors.
+    """
     body = json.dumps({"error": {"reason": reason, "message": message}})
     return f"status 503 content-type application/json string '{body}' hdr Retry-After 1"
 
@@ -142,8 +146,9 @@ class BalancerPlace:
 
     @property
     def socket(self) -> Path:
-        # Keep the socket's file name short. HAProxy first binds the path with a
-        # temporary suffix, so the path itself may have at most 97 bytes.
+        # Keep the socket's file name short, because Unix socket paths are limited in
+        # length. HAProxy temporarily appends a suffix to the path, which leaves at most
+        # 97 bytes.
         return self.folder / "ha.sock"
 
 
@@ -162,8 +167,8 @@ class BalancerServer(InstalledServer):
         `members` maps app server names to host:port. The mapping is read each time
         HAProxy starts, so a restart picks up changes to it.
         """
-        # HAProxy must not share its log file with other processes. It clears O_APPEND
-        # when it makes its output non-blocking, and would then overwrite their lines.
+        # HAProxy needs a log file of its own. HAProxy clears the O_APPEND flag on its
+        # output, so in a shared file it would overwrite the lines of other processes.
         super().__init__(place.folder, place.log, f"{place.host}:{place.port}")
         self._place = place
         self._members = members
@@ -193,8 +198,10 @@ def _shedding_rules() -> str:
 def balancer_config(
     place: BalancerPlace, members: Mapping[str, str], names_move: bool = False
 ) -> str:
-    """Return the load balancer's haproxy.cfg. Set `names_move` if the IP addresses of
-    the members' host names can change.
+    """Return the content of the load balancer's haproxy.cfg.
+
+    `members` maps app server names to host:port. Pass `names_move=True` if the app
+    servers' IP addresses can change, so that HAProxy re-resolves their host names.
     """
     resolvers, options = (RESOLVERS, RESOLVED) if names_move else ("", "")
     servers = "".join(
@@ -255,8 +262,11 @@ class Runtime:
         checks: HealthChecks = APP_CHECKS,
         is_backup: Callable[[str], bool] = _never,
     ) -> None:
-        """Create the client. The health check timing `checks` and the predicate
-        `is_backup` configure the app servers that are later added with `add_server`.
+        """Create a client for the HAProxy admin socket at the given path.
+
+        The other two parameters apply to app servers added with `add_server`. `checks`
+        sets their health check timing. The function `is_backup` decides which of them
+        are backup servers.
         """
         self._is_backup = is_backup
         self._socket = socket
@@ -389,10 +399,11 @@ def proxy_config(
     names_move: bool = False,
     health_host: str = LOOPBACK,
 ) -> str:
-    """Return the haproxy.cfg of a proxy to the primary database.
+    """Return the content of haproxy.cfg for a proxy to the primary database.
 
-    Set `names_move` if the IP addresses of the nodes' host names can change. The
-    proxy's own health endpoint listens on `health_host`.
+    Pass `names_move=True` if the database nodes' IP addresses can change, so that
+    HAProxy re-resolves their host names. The proxy's own health endpoint listens on
+    `health_host`.
     """
     port, health_port = ports
     resolvers, options = (RESOLVERS, RESOLVED) if names_move else ("", "")

@@ -68,8 +68,8 @@ class NodePlace:
     postgres_port: int
     rest_port: int
     raft_port: int
-    # IP address to listen on. If it is empty, the node listens on the field `host`,
-    # which is the address that other nodes connect to.
+    # IP address to listen on. An empty string means the address in the `host` field,
+    # which other nodes use to connect to this node.
     listen: str = ""
 
     @property
@@ -106,8 +106,10 @@ class Cluster:
 
     @property
     def data_folders(self) -> list[Path]:
-        """The PostgreSQL data directories of all nodes. They determine which PostgreSQL
-        version every node must run, including a new standby that has no data yet.
+        """The PostgreSQL data directories of all cluster nodes.
+
+        The existing data determines the PostgreSQL version for the whole cluster. A new
+        standby must run that version too, although it has no data yet.
         """
         return [node.folder / "data" for node in self.nodes]
 
@@ -152,9 +154,9 @@ class PatroniServer(InstalledServer):
 
     name = "patroni"
     program = POSTGRES
-    # This signal is used when the whole cluster stops. On SIGTERM, Patroni waits for
-    # another node to take over. On SIGQUIT, it skips that wait (see
-    # servers/patroni_patches.py).
+    # Patroni gets SIGQUIT instead of SIGTERM when the whole cluster is being stopped.
+    # On SIGTERM, Patroni would wait for another node to take over. A patch in
+    # servers/patroni_patches.py makes Patroni skip that wait on SIGQUIT.
     quit_signal = signal.SIGQUIT
     start_timeout_s = 90.0
 
@@ -187,9 +189,8 @@ class PatroniServer(InstalledServer):
         election or for pg_rewind, and restarting it again would not speed that up.
         """
         if not self._formed:
-            # Patroni's /readiness endpoint works for both a primary and a standby, so
-            # one request per poll is enough. Extra requests would slow down the node's
-            # start.
+            # Query only Patroni's /readiness endpoint, which works for both a primary
+            # and a standby. Querying more endpoints would slow down the node's start.
             self._formed = await self._says("/readiness")
             return self._formed
         return await self._says("/liveness")
@@ -251,9 +252,9 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
                 "wal_retrieve_retry_interval": "100ms",
                 "wal_sender_timeout": f"{cluster.silence_s * 1000:.0f}ms",
                 "wal_receiver_timeout": f"{cluster.silence_s * 1000:.0f}ms",
-                # The primary completes a waiting commit when a standby's next status
-                # message arrives. Frequent status messages shorten that wait after the
-                # synchronous standby has changed.
+                # Make standbys report their status every second. After the synchronous
+                # standby changes, a commit on the primary may have to wait for the next
+                # status report.
                 "wal_receiver_status_interval": "1s",
                 "recovery_target_timeline": "latest",
             },

@@ -70,8 +70,11 @@ BEHIND, AHEAD = 1, 2**63
 
 
 def rewind(patronis: Any, connection: Any) -> bool:
-    """Run Patroni's rewind. If it fails partway, remove the control file so that
-    Patroni treats the data as damaged.
+    """Run pg_rewind through Patroni, and return True if it succeeds.
+
+    A failed pg_rewind may leave the data directory inconsistent. If any files were
+    changed, delete PostgreSQL's `pg_control` file so that Patroni treats the data as
+    damaged.
     """
     began_s = time.time() - CLOCK_S
     if _REWIND(patronis, connection):
@@ -103,11 +106,12 @@ def statuses(ha: Any, members: Any) -> list[Any]:
 
 
 def compared(status: Any, own: int | None) -> Any:
-    """Return a standby's status with its WAL position adjusted for a leader election.
+    """Adjust a standby's reported WAL position, so that leader elections prefer newer
+    PostgreSQL timelines.
 
-    `own` is this node's PostgreSQL timeline. If the standby is on an older timeline,
-    its position becomes the lowest possible (`BEHIND`). If it is on a newer timeline,
-    its position becomes the highest possible (`AHEAD`).
+    The parameter `own` is this node's timeline. A standby on an older timeline gets the
+    lowest possible position (`BEHIND`). A standby on a newer timeline gets the highest
+    possible position (`AHEAD`). Return the adjusted status.
     """
     if not (own and status.timeline and status.in_recovery and status.wal_position):
         return status
@@ -118,10 +122,10 @@ def compared(status: Any, own: int | None) -> Any:
 
 
 def name_standbys(handler: Any, names: Any, count: int | None = None) -> Any:
-    """Set PostgreSQL's `synchronous_standby_names` as Patroni does.
+    """Set PostgreSQL's `synchronous_standby_names` through Patroni's original method.
 
-    If the names include "*" (any standby) and Patroni gives no count, require one
-    standby.
+    Patroni may pass the wildcard "*" (any standby) without the number of required
+    standbys. In that case, this wrapper sets the number to 1.
     """
     return _NAME(handler, names, 1 if count is None and "*" in names else count)
 
@@ -153,11 +157,11 @@ class Sightings:
         self._seen: dict[str, tuple[Value, float]] = {}
 
     def note(self, data: dict[str, Value]) -> None:
-        """Record the current time for each value in `data` that has not been seen
-        before.
+        """Record the current time for each new value in the Raft store's contents,
+        `data`.
 
-        Values are compared by identity, because a renewed lease may be equal to the old
-        one.
+        Values are compared with `is` rather than `==`, because a renewed lease may be
+        equal to the old lease.
         """
         now = time.monotonic()
         for key in self._seen.keys() - data.keys():
@@ -180,11 +184,11 @@ SIGHTINGS = Sightings()
 
 
 def on_tick(store: Any, time_to_wait: float = 0.0) -> None:
-    """Record when new values appear in the Raft store, and then run Patroni's periodic
-    Raft processing.
+    """Record the arrival time of new values in the Raft store, and then run Patroni's
+    periodic Raft processing.
 
-    Raft followers record these times too. Any follower may become the leader, which
-    needs the times to expire leases.
+    The Raft leader uses these times to expire leases. Followers record the times too,
+    because any follower may become the leader.
     """
     SIGHTINGS.note(store._KVStoreTTL__data)
     _TICK(store, time_to_wait)

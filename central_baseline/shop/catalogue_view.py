@@ -150,9 +150,11 @@ class Cache:
         """Run a Valkey command and return its result.
 
         Return None if the command fails, or if the cache is being bypassed after a
-        recent failure. If all connections are in use, wait for one. Without this wait,
-        the Valkey client would raise an error, which would disable the cache under
-        heavy load.
+        recent failure.
+
+        If all Valkey connections are in use, this method waits for a free one. The
+        Valkey client library would raise an error instead, and that error would disable
+        the cache under heavy load.
         """
         if self._client is None:
             return None
@@ -177,25 +179,29 @@ class Cache:
 class SharedRead(Generic[T]):
     """Lets concurrent callers share one read operation, and caches its result briefly.
 
-        page: SharedRead[bytes] = SharedRead(0.1)
-        text = await page.get(read_page, since=changed_at)
+    At most one read runs at a time. Its result is reused for `length_s` seconds. A
+    caller that needs fresh data passes a timestamp as `since`. Reads that started
+    before this timestamp are not reused for that caller.
 
-    At most one read runs at a time, and its result is reused for `length_s` seconds. A
-    caller passes a timestamp as `since`, and gets only a result whose read began after
-    that time. The read runs in its own task, so it continues if the caller that started
-    it is cancelled. Failures are not cached.
+    Each read runs in its own task, so cancelling a caller does not cancel the read.
+    Failures are not cached.
     """
 
     def __init__(self, length_s: float) -> None:
         self._length_s = length_s
         self._results: list[T] = []  # The list holds the newest result, if any.
-        # Monotonic time at which the read that produced the cached result began.
+        # Start time of the last successful read, on the monotonic clock.
         self._read_at = -math.inf
         self._reading: asyncio.Task[T] | None = None
         self._reading_since = -math.inf
 
     async def get(self, read: Callable[[], Awaitable[T]], since: float) -> T:
-        """Return a result whose read began after the monotonic time `since`."""
+        """Return the result of calling `read`, reusing a recent or running call if
+        possible.
+
+        A call is reused only if it started after the timestamp `since`, which is on the
+        monotonic clock.
+        """
         while True:
             if self._read_at > max(since, time.monotonic() - self._length_s):
                 return self._results[0]
@@ -203,9 +209,8 @@ class SharedRead(Generic[T]):
                 self._reading_since = time.monotonic()
                 self._reading = asyncio.create_task(self._read(read))
             elif self._reading_since <= since:
-                # The read in progress began before the time `since`, so its result may
-                # be too old for this caller. Wait for it to finish, and then start
-                # another read.
+                # The running read started too early, so its result may be too old for
+                # this caller. Wait for that read to finish, and then start a new one.
                 await asyncio.wait([self._reading])
                 continue
             return await asyncio.shield(self._reading)
@@ -244,8 +249,8 @@ Draw = Callable[[Catalogue, bool], bytes]
 # serialized catalogue.
 TakeStock = Callable[[bytes, Design, int], bytes]
 MAX_SALES = 1024
-"""Maximum number of recent sales that are remembered in order to update the stock
-levels in the cached catalogue.
+"""Maximum number of recent sales to keep in memory. The web server uses these sales to
+update the stock levels in its cached catalogue.
 """
 
 
@@ -264,18 +269,18 @@ class _Copy:
     """
 
     document: bytes
-    # Number of this web server's sales that are already reflected in the cached
-    # catalogue's stock levels.
+    # Number of sales that the cached stock levels already reflect. Only sales made
+    # through this web server are counted.
     sales: int
     # Ids of the latest orders at the time when the catalogue was read, highest first.
     newest_orders: Sequence[int]
 
     def may_hide(self, order_id: int) -> bool:
-        """Return True if it is unknown whether the cached stock levels reflect this
-        order.
+        """Return True if it is unknown whether the cached stock levels reflect the
+        given order.
 
-        `newest_orders` lists only the latest orders that they reflect. An order with a
-        lower id than all of those may have been cut off from the list.
+        The field `newest_orders` lists the reflected orders, but the list has a maximum
+        length. If the list is full, an older order may have been left out.
         """
         newest = self.newest_orders
         return len(newest) == NEWEST_ORDERS and order_id < newest[-1]
@@ -318,11 +323,11 @@ class CatalogueView:
         self._draw = draw
         self._copy: bytes | None = None
         self._copied_at = 0.0
-        # Time at which a write through this web server last invalidated the cached
-        # catalogue. Results of reads that began earlier are not reused.
+        # Time when this web server last invalidated its cached catalogue. Database
+        # reads that started before this time are not reused.
         self._changed_at = -math.inf
-        # Cache reads from the primary separately from reads from standbys, because a
-        # standby's result may be older.
+        # Keep two cached catalogues: one read from the primary database, and one read
+        # from the standbys. The standbys' catalogue may be older.
         self._of_primary = SharedRead[_Copy](SHARED_READ_S)
         self._of_others = SharedRead[_Copy](SHARED_READ_S)
 
@@ -367,11 +372,11 @@ class CatalogueView:
         return _Copy(self._draw(found, paused), sales, newest_orders)
 
     def _after_sales(self, copy: _Copy) -> bytes | None:
-        """Subtract recent sales from the stock in a cached catalogue, and return its
-        bytes.
+        """Subtract recent sales from the stock levels of a cached catalogue, and return
+        the serialized catalogue.
 
-        If it is unknown whether the cached stock already reflects one of the sales,
-        invalidate the cached catalogue and return None.
+        It is sometimes unknown whether the stock levels already reflect a sale. In that
+        case, invalidate the cached catalogue and return None.
         """
         while (behind := self._sales_count - copy.sales) and self._take_stock:
             sale = self._sales[-behind] if behind <= len(self._sales) else None
@@ -411,10 +416,10 @@ class CatalogueView:
             self.stock_changed()
 
     def stock_changed(self) -> None:
-        """Invalidate this web server's cached catalogue after a change in stock.
+        """Invalidate this web server's cached catalogue after a stock change.
 
-        This does nothing if the database has standbys. In that case, only the customer
-        who made the change is guaranteed to see it immediately.
+        The cache is left alone if the database has standbys. A deployment with standbys
+        guarantees only that customers immediately see their own changes.
         """
         if not self._reads.has_replicas:
             self._changed_at = time.monotonic()

@@ -50,8 +50,8 @@ from chandlery.shop_contract.rules.reasons import MAX_STOCK
 MAX_GROUPS = 8
 OVERTAKE_S = 0.1
 MAX_GROUP_SIZE = 16  # Maximum number of purchases in one commit.
-# Once this many purchases are queued, they are committed without waiting for the
-# previous commit to finish.
+# When this many purchases are queued, their commit starts immediately, even if the
+# previous commit is still running.
 FULL_GROUP = MAX_GROUP_SIZE
 BUSY = 4
 LINGER_S = 0.01
@@ -66,22 +66,19 @@ Result = TypeVar("Result")
 class GroupCommit(Generic[Entry, Result]):
     """Batches the writes that arrive during one commit into the next commit.
 
-        purchases: GroupCommit[Purchase, StoredOrder] = GroupCommit(place_together)
-        stored = await purchases.send(purchase)
-
-    A commit costs the database more than inserting an order does, because it flushes to
-    disk and waits for a standby. Batching therefore raises throughput under load.
+    A commit costs more than inserting an order, because the commit flushes to disk and
+    waits for a standby. Batching therefore raises throughput under load.
 
     The next batch starts when the current commit ends, or when `FULL_GROUP` writes are
-    queued. It also starts after `OVERTAKE_S` seconds, so that a commit that is stuck on
-    a lock or a standby does not hold up other writes.
+    queued. It also starts after `OVERTAKE_S` seconds, so that a stuck commit does not
+    hold up other writes.
 
-    If at least `BUSY` writes were pending when the last commit ended, the next batch
-    waits up to `LINGER_S` seconds for the same number of writes. This wait lets them
-    share one commit instead of being split across two.
+    Under load, the next batch is delayed by up to `LINGER_S` seconds to collect more
+    writes. The delay applies if at least `BUSY` writes were pending when the last
+    commit ended. The delay ends as soon as the same number of writes is queued again.
 
-    Source: PostgreSQL manual, "WAL Configuration". Its settings commit_delay and
-    commit_siblings have the same purpose, but share only the disk flush.
+    Source: PostgreSQL manual, "WAL Configuration". PostgreSQL's settings commit_delay
+    and commit_siblings have the same purpose, but they batch only the disk flush.
     """
 
     def __init__(
@@ -101,8 +98,8 @@ class GroupCommit(Generic[Entry, Result]):
         # arrival time.
         self._waiting: dict[asyncio.Future[Result], tuple[Entry, float]] = {}
         self._groups: set[asyncio.Task[None]] = set()
-        # Number of queued writes that triggers a commit when no other commit is
-        # running.
+        # If no commit is running, the next commit starts as soon as this many writes
+        # are queued.
         self._expected = 1
         # True if a commit is scheduled to start in the next event loop iteration.
         self._starts = False
@@ -172,8 +169,8 @@ class GroupCommit(Generic[Entry, Result]):
     def _end(self, task: asyncio.Task[None]) -> None:
         self._groups.discard(task)
         if not self._groups:
-            # Cancel the timer that limited the wait for running commits, because none
-            # is running any more.
+            # No commit is running any more. Cancel the timer, which only limited how
+            # long queued writes wait behind a running commit.
             self._stop_timer()
         self._plan(1 if self._groups else self._expected)
 
@@ -206,8 +203,9 @@ ATTEMPTS = 4
 # Maximum number of cached prices. This is enough for every candle design: 16 shapes x
 # 16 sizes x 16 scents.
 MAX_REMEMBERED_PRICES = 4096
-# An action on an order can be rejected for these reasons while an earlier attempt at
-# the same action is still committing. Such a rejection is checked a second time.
+# Rejection reasons that may be temporary for an action on an order, such as shipping
+# it. An earlier request for the same action may still be committing. The server
+# therefore checks the order a second time before it returns one of these reasons.
 _IN_DOUBT = {Reason.WRONG_STATUS, Reason.DEADLINE_PASSED, Reason.TOO_EARLY}
 
 
@@ -215,8 +213,8 @@ _IN_DOUBT = {Reason.WRONG_STATUS, Reason.DEADLINE_PASSED, Reason.TOO_EARLY}
 class Sold:
     """The result of a successful purchase.
 
-    The property `order` returns the order as it was when first placed, so that a
-    retried request gets the same response as the original request.
+    The `order` property shows the order with its original status and deadline. A
+    retried purchase request therefore gets the same response as the first request.
     """
 
     stored: StoredOrder
@@ -369,8 +367,8 @@ class Seller:
         """Decide how to respond to a purchase that the business rules rejected.
 
         If the request is a retry of a successful purchase, return the existing order.
-        If the rejection is final, return it. Return None if an earlier request or a
-        failover has changed the data, in which case the caller must validate the
+        If the rejection is final, return the rejection. If an earlier request or a
+        failover has changed the data, return None. The caller must then validate the
         purchase again.
         """
         if refusal.reason is Reason.ALREADY_PLACED:
@@ -410,17 +408,18 @@ class Seller:
         """Cache a candle design's price, so that later purchases can skip a database
         read.
 
-        The cached entry assumes that the design is in stock and that the buyer passes
-        all checks. The SQL that inserts the order verifies these assumptions, so a
-        wrong assumption only causes a retry.
+        Purchases that use the cached price assume that the candle is in stock and that
+        the buyer may order. The SQL statement that inserts the order verifies both
+        assumptions. If an assumption is wrong, the purchase is retried.
         """
         if seen.catalogue_version != self._version or seen.paused:
             self._remembered.clear()
             self._version = seen.catalogue_version
         if seen.paused or seen.sku is None or not seen.sku.stock:
-            # Do not cache a design that cannot be bought now. A purchase based on that
-            # entry would fail in the database, and force a retry of all purchases in
-            # the same commit.
+            # Remove the candle design from the price cache, because it cannot be bought
+            # now. With a cached price, a purchase would pass validation and then fail
+            # in the database. All other purchases in the same commit would have to be
+            # retried.
             self._remembered.pop(design, None)
         elif len(self._remembered) < MAX_REMEMBERED_PRICES:
             sku = Sku(design, seen.sku.price, MAX_STOCK)
@@ -471,10 +470,11 @@ def _moved(
 
 
 def _sold(request: OrderRequest, stored: StoredOrder) -> Sold | Rejected:
-    """Return the stored order as the result of a purchase request.
+    """Convert a stored order into the result of a purchase request.
 
-    Return a rejection if the stored order has another design or quantity. That means
-    that the buyer reused the idempotency key of a different purchase.
+    Return a rejection if the order's candle design or quantity differs from the
+    request. Such a difference means that the buyer reused an idempotency key for a
+    different purchase.
     """
     same = (
         stored.order.design == request.design

@@ -69,8 +69,8 @@ async def register(request: web.Request) -> web.Response:
     try:
         account, token = await accounts.register(services.primary, name, encoded)
     except NameTaken as error:
-        # The message also suggests signing in. This client may have registered the name
-        # itself, in an earlier request whose response was lost.
+        # The error message also suggests signing in. The client may have registered
+        # this name successfully in an earlier request, but never received the response.
         message = "choose another name, or sign in if you have just chosen it"
         raise Refusal(409, "name_taken", message) from error
     return _signed_in(account, token, 201)

@@ -159,11 +159,13 @@ async def join_rotation(services: Services) -> None:
 
 
 async def _until_told(drain_s: float, background: asyncio.Future[Any]) -> float:
-    """Wait for a shutdown signal. Return the number of seconds for which to keep
-    serving while the load balancer moves traffic away.
+    """Wait for a shutdown signal, and return how many more seconds to serve requests.
 
-    A failed background task also triggers a shutdown. Without its background tasks the
-    server could serve stale data, so it is better to let the supervisor restart it.
+    The delay lets the load balancer move traffic to other servers.
+
+    A failed background task also ends the wait. Without its background tasks, the
+    server could serve stale data. The server therefore exits, and the supervisor
+    restarts it.
     """
     loop = asyncio.get_running_loop()
     told: asyncio.Queue[float] = asyncio.Queue()

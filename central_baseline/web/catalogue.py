@@ -52,8 +52,9 @@ PRICES = {
 }
 OPTION = {"kind": TEXT, "name": TEXT, "reference": REFERENCE.optional()}
 PAUSED = {"paused": FLAG}
-# Size of the LRU caches that hold each serialized catalogue's HTTP headers and parsed
-# form. Only two versions of the catalogue are normally in use at a time.
+# Number of entries in two LRU caches, which are keyed by the serialized catalogue. One
+# cache holds the HTTP headers, and the other holds the parsed catalogue. Normally only
+# two catalogue versions are in use at a time.
 DOCUMENTS = 8
 
 
@@ -101,10 +102,10 @@ def _catalogue_in(document: bytes) -> Catalogue:
 
 
 def reader_for(services: Services, written_ago_s: float | None = None) -> Readable:
-    """Choose the primary or a replica for a catalogue read.
+    """Choose the primary database or a replica for reading the catalogue.
 
-    If the result will be cached, prefer the primary. A replica's lag would add to the
-    time for which the cached catalogue can be out of date.
+    If there is a cache server, prefer the primary. A catalogue from a lagging replica
+    would already be out of date when it enters the cache.
     """
     if services.cache.is_used:
         return services.reads.newest()

@@ -34,8 +34,8 @@ from chandlery.shop_contract.rules.reasons import MAX_DELIVERY_BYTES, REFERENCE_
 
 RETRY_AFTER_S = "1"
 REFERENCE_CLOSED = "reference_closed"
-# If a purchase is rejected for one of these reasons, it is certain that no order exists
-# with its idempotency key (`reference`).
+# These rejection reasons guarantee that the purchase created no order, neither in this
+# request nor in an earlier request with the same idempotency key.
 CERTAIN_NO: frozenset[str] = frozenset(
     {
         Reason.MISSING_REFERENCE,
@@ -122,8 +122,8 @@ def purchase_refusal(reason: Reason) -> Refusal:
     if reason in CERTAIN_NO:
         refusal.placed = False
     elif reason is Reason.ALREADY_PLACED:
-        # An order exists, but it is for a different purchase that used the same
-        # idempotency key.
+        # An order with this idempotency key exists, but it belongs to a different
+        # purchase.
         refusal.placed = True
     return refusal
 
@@ -241,9 +241,9 @@ def text(longest: int = MAX_TEXT) -> Kind:
 def objects(body: Body, most: int, described: int | None = None) -> Kind:
     """Return a request field type for a list of JSON objects.
 
-    `most` is the maximum list length that the parser accepts. `described` is an
-    optional smaller maximum to publish in the OpenAPI schema, for lists that the
-    business rules limit further.
+    The parameter `most` is the maximum list length that the parser accepts. The
+    business rules may enforce a lower maximum. Pass that lower maximum as `described`
+    to publish it in the OpenAPI schema.
     """
 
     def read(name: str, value: Any) -> list[dict[str, Any]]:
@@ -313,8 +313,8 @@ FLAG = Kind(_flag, {"type": "boolean"})
 WHOLE = Kind(_whole, {"type": ["integer", "string"], "pattern": "^-?[0-9]{1,78}$"})
 AMOUNT = Kind(_amount, {"type": "string", "pattern": "^[0-9]{1,78}$"})
 REFERENCE = Kind(_reference, {"type": "string", "pattern": "^0x[0-9a-fA-F]{64}$"})
-# Accept a purchase's idempotency key at any length when parsing. The business rules
-# check the length later.
+# Field type for a purchase's idempotency key. The parser accepts any length, because
+# the business rules check the length later.
 PURCHASE_REFERENCE = replace(REFERENCE, read=hex_bytes)
 DELIVERY = Kind(
     hex_bytes,
@@ -389,8 +389,8 @@ def answer(document: object, status: int = 200) -> web.Response:
 def order_document(stored: StoredOrder, order: Order | None = None) -> dict[str, Any]:
     """Convert a stored order to a JSON-serializable dict.
 
-    If the optional argument `order` is given, its fields are used instead of the stored
-    ones. This lets a retried purchase show the order as it was first placed.
+    The optional argument `order` overrides the stored order's fields. The response to a
+    retried purchase uses this argument to show the order in its original state.
     """
     shown = order or stored.order
     return {
@@ -436,10 +436,11 @@ def draw_catalogue(catalogue: Catalogue, paused: bool) -> bytes:
 
 
 def take_stock(document: bytes, design: Design, quantity: int) -> bytes:
-    """Subtract `quantity` from one design's stock in a JSON-serialized catalogue.
+    """Subtract `quantity` from one candle design's stock in a JSON-serialized
+    catalogue.
 
-    The result is clamped at zero. It could otherwise go negative if the design was
-    restocked after the catalogue was serialized.
+    The stock never goes below zero. A sale can exceed the serialized stock if the
+    design was restocked after the catalogue was serialized.
     """
     entry = document.find(orjson.dumps(design_document(design)))
     if entry < 0:

@@ -49,8 +49,8 @@ from chandlery.shop_contract.rules.reasons import MAX_BATCH
 
 PAGE = 100
 FINISHED = "finished"
-"""Value of the `status` query parameter of /api/board (the staff's order list) that
-selects orders in any final status.
+"""Staff can filter the order list at /api/board with the query parameter `status`. This
+special value selects all orders that have reached a final status.
 """
 MAX_ID = 2**63 - 1
 REPLAYED = "Idempotency-Replayed"
@@ -63,8 +63,8 @@ ORDER = {
     "delivery": DELIVERY.optional(b""),
 }
 PURCHASE = {**ORDER, "payment": AMOUNT.optional()}
-# The parser accepts up to twice the maximum batch size. An oversized batch then reaches
-# the business rules, which reject it with a specific error reason.
+# The parser accepts up to twice the maximum batch size. This leeway lets the business
+# rules reject an oversized batch, and their error is more specific than a parse error.
 BATCH = {"orders": objects(ORDER, 2 * MAX_BATCH, MAX_BATCH), "payment": AMOUNT}
 PAYMENT = {"amount": AMOUNT}
 ADDRESS = {"delivery": DELIVERY}

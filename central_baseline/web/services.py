@@ -226,16 +226,16 @@ async def asked_by(request: web.Request) -> tuple[Services, Account]:
 MAX_IN_FLIGHT = 512
 """Maximum number of requests in progress in one process."""
 MAX_READS_IN_FLIGHT = 384
-"""Maximum number of read requests in progress in one process.
+"""Maximum number of concurrent read requests in one process.
 
-The limit is high because many reads just wait for the same catalogue query. Serving
-such a read costs no more than rejecting it.
+The limit can be high because catalogue requests share one database query. Serving such
+a request is as cheap as rejecting it.
 """
 # Every 401 response must include a challenge (RFC 9110, 15.5.2).
 CHALLENGE = 'Bearer realm="shop"'
 REQUEST_ID = "X-Request-Id"
-# Key under which a request stores the milliseconds that its purchase spent in the
-# database, for the access log.
+# Key for storing a purchase's database time, in milliseconds, on the aiohttp request.
+# The access log reports this value.
 DATABASE_MS = web.RequestKey("database_ms", float)
 MAX_REQUEST_ID = 64
 # Requests to these health check paths are never rejected because of overload, and never
@@ -287,8 +287,8 @@ async def around(request: web.Request, handler: Handler) -> web.StreamResponse:
         told = {n: v for n, v in error.headers.items() if not n.startswith("Content-")}
         response = _refused(Refusal(error.status, reason, error.reason, told))
     except Exception as error:
-        # Log the traceback of an unexpected error with its values redacted, because a
-        # library's message may echo its input, such as a password.
+        # Log the traceback with possible secrets redacted. A library's error message
+        # may repeat the library's input, such as a password.
         trace = shown_traceback(error)
         ERROR_LOG.error("unexpected error, request %s\n%s", request_id, trace)
         response = _refused(
@@ -325,8 +325,9 @@ def _note_write(
 ) -> None:
     """Record that a request may have written to the database.
 
-    The response gets the current time in a header. The client sends that time back with
-    later reads, so that any web server can avoid a replica that lacks the write.
+    This function adds the current time to the response as a header. The client sends
+    this timestamp with its later reads. Any web server can then avoid replicas that
+    have not received the write yet.
     """
     if request.method in SAFE_METHODS:
         return
@@ -336,9 +337,9 @@ def _note_write(
     if ACCOUNT in request:
         reads.wrote(request[ACCOUNT])
     elif not reads.has_replicas:
-        # This request has no authenticated account (it is a login or a price quote, for
-        # example). Without replicas, it needs no last-write timestamp, because all
-        # reads go to the primary.
+        # Skip the last-write timestamp for this unauthenticated request (a login or a
+        # price quote, for example). There are no replicas, so all reads go to the
+        # primary anyway.
         return
     now_ms = str(int(time.time() * 1000))
     response.headers[WRITTEN] = now_ms

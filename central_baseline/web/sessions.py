@@ -63,8 +63,8 @@ class Sessions:
         self._database = database
         self._reads = reads
         self._remembered: OrderedDict[str, tuple[Account, float]] = OrderedDict()
-        # The database's count of session and role changes at the last poll, or None
-        # before the first poll.
+        # The database counts all changes to sessions and roles. This attribute holds
+        # the count from the last poll, or None before the first poll.
         self._changes: int | None = None
         self._changed_at = -PRIMARY_READS_S
 
@@ -87,9 +87,9 @@ class Sessions:
             return
         new = 0 if self._changes is None else changes - self._changes
         self._changes = changes
-        # Clear the whole session cache if the changed accounts cannot be identified.
-        # That happens when there were more changes than `latest` lists, or when the
-        # database was replaced.
+        # The list `latest` holds only the most recently changed accounts. If there were
+        # more changes than that, or if the database was replaced, the changed accounts
+        # are unknown. Clear the whole session cache in that case.
         if not 0 <= new <= len(latest):
             self._remembered.clear()
         for account_id in latest[len(latest) - new :] if new > 0 else ():
@@ -130,10 +130,10 @@ class Sessions:
         await accounts.close_session(self._database, _token_of(request))
 
     async def end(self, account_id: int) -> None:
-        """Remove an account from the session cache after its sessions have ended.
+        """Remove an account's ended sessions from this web server's session cache.
 
-        Then wait for two polling intervals, so that the other web servers have removed
-        it from their caches too.
+        Then sleep for two polling intervals. The delay gives the other web servers time
+        to poll the database and update their own caches.
         """
         self.forget(account_id)
         await asyncio.sleep(2 * POLL_S)
