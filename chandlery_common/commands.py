@@ -81,10 +81,11 @@ class Parser(argparse.ArgumentParser):
         return known, rest
 
     def _suggest(self, option: str) -> None:
-        """Exit with a "did you mean" error if an unknown option resembles a known one.
+        """Exit with a "did you mean" error if an unknown option resembles a known
+        option.
 
-        The error does not repeat the unknown option, because it could be a secret value
-        that happens to start with hyphens.
+        The error message omits the text that the user typed, because that text could be
+        a secret that starts with hyphens.
         """
         from chandlery.common.documents import did_you_mean
 

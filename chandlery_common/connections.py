@@ -25,12 +25,12 @@ def server_tls(
     done: "asyncio.Future[None]",
     shutdown_s: float | None = None,
 ) -> SSLProtocol:
-    """Wrap the protocol `application` in a protocol that runs the server side of TLS.
+    """Wrap an asyncio protocol, given as `application`, in server-side TLS.
 
-    Unlike `loop.create_server(ssl=...)`, this lets the server see a connection before
-    its TLS handshake has finished. The future `done` resolves when the handshake
-    succeeds or fails. `shutdown_s` is the timeout for the TLS shutdown, and defaults to
-    30 seconds.
+    With this wrapper, a server sees each connection before the TLS handshake finishes.
+    `loop.create_server(ssl=...)` does not allow that. The future `done` resolves when
+    the handshake succeeds or fails. `shutdown_s` is the timeout for the TLS shutdown,
+    and defaults to 30 seconds.
     """
     loop = asyncio.get_running_loop()
     # uvloop has its own compiled TLS protocol, which only its loop can run.
@@ -49,9 +49,9 @@ def server_tls(
 def drop_frames(error: BaseException | None) -> None:
     """Remove the tracebacks from an exception and from its `__context__` chain.
 
-    If an object stores an exception raised in its own method, the traceback creates a
-    reference cycle. For a connection object, the cycle would keep its buffers in memory
-    until the next garbage collection. A blockchain node runs garbage collection rarely.
+    Connection objects may store exceptions, and a traceback can refer back to the
+    connection. This reference cycle would keep the connection's buffers in memory until
+    the next garbage collection. The blockchain node collects garbage only rarely.
     """
     while error is not None:
         error.__traceback__, error = None, error.__context__

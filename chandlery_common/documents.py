@@ -26,8 +26,9 @@ import orjson
 MAX_BYTES = 16 * 1024 * 1024
 MAX_DEPTH = 64
 NESTED = list, dict
-# Text pasted from web pages and word processors may contain these Unicode spaces. The
-# JSON and TOML parsers treat them as plain spaces, except inside quoted strings.
+# Matches unusual Unicode spaces, which may occur in text pasted from web pages and word
+# processors. When parsing JSON and TOML, this module treats them as plain spaces,
+# except inside quoted strings.
 _BLANK = re.compile("[\\u00a0\\u2000-\\u200b\\u202f\\u205f\\u3000\\ufeff]")
 _JSON_BLANKS = re.compile(r'("(?:\\.|[^"\\])*")|' + _BLANK.pattern)
 _TOML_BLANKS = re.compile(
@@ -37,8 +38,9 @@ _TOML_BLANKS = re.compile(
 _PRINTED = re.compile("[\\u2018\\u2019\\u201c-\\u201e]")
 _WORD = re.compile(r"[A-Za-z_ -]{1,40}")
 
-# UTF-32 is tested before UTF-16, because its little-endian byte-order mark starts with
-# the UTF-16 one.
+# Byte-order marks and their encodings. UTF-32 must come before UTF-16, because the
+# UTF-32 little-endian mark begins with the same two bytes as the UTF-16 little-endian
+# mark.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
@@ -126,9 +128,9 @@ def parse_json(text: str | bytes, name: str, depth: int = MAX_DEPTH) -> Any:
     if isinstance(text, bytes):
         text = decode_text(text, name)
     try:
-        # The text is parsed twice. orjson goes first, because it rejects nesting beyond
-        # 1,024 levels, which would crash the standard library's parser. The result then
-        # comes from the standard parser, which keeps large integers exact.
+        # Validate the text with orjson first. orjson rejects more than 1,024 levels of
+        # nesting, which would crash the standard library's parser. The standard parser
+        # then produces the result, because it keeps large integers exact.
         orjson.loads(text)
     except orjson.JSONDecodeError as error:
         if (plain := _JSON_BLANKS.sub(_as_typed, text)) != text:
@@ -207,8 +209,9 @@ def is_deeper(document: object, depth: int) -> bool:
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """Return a hint for an error message: the known name that is closest to `name`, or
-    the list of all known names if none is close.
+    """Return a "did you mean" hint that suggests the closest match for `name`.
+
+    If no name in `known` is close, the hint lists all known names.
     """
     names = sorted(known)
     folded = {known_name.casefold(): known_name for known_name in names}

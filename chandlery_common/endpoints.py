@@ -20,10 +20,10 @@ from urllib.parse import unquote, urlsplit
 from chandlery.common.documents import Unreadable
 
 VARIABLE = "CHANDLERY_ENDPOINT"
-"""Environment variable that holds the default node URL for CLI commands.
+"""Name of the environment variable that holds the default node URL for CLI commands.
 
-It is safer than an argument for a URL with a password, because other users of the
-machine can see command lines but not environment variables.
+For a URL with a password, the variable is safer than a command-line argument. Other
+users of the machine can see command lines, but not environment variables.
 """
 HERE = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}
 """Maps each wildcard listen address to the loopback address that reaches it."""
@@ -37,8 +37,8 @@ _NEAR_NAMES = (".localhost", ".local", ".internal")
 _without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 _HOST = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::[0-9]{1,5})?"
 _PLACE = re.compile(rf"(?:[^\s/?#@]*@)?{_HOST}(?:[/?]\S*)?")
-# This matches a plain host name with an optional port. Text of this form is assumed not
-# to be a password, so error messages may repeat it.
+# Matches a plain host name with an optional port. Error messages may quote user input
+# that matches this pattern, because such input is unlikely to be a password.
 _PLAIN = re.compile(r"(?:localhost|[\w-]+(?:\.[\w-]+)+|[\w-]+(?=:\d))(?::\d{1,5})?")
 
 

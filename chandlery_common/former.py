@@ -51,8 +51,8 @@ class Table:
         moved = [*self.paths, *self.names]
         self.packages = {m[: m.rindex(".")] for m in moved if "." in m}
         self.additions: dict[str, dict[str, str]] = {}
-        """Maps each current module to the old attribute names that it must still
-        provide for backward compatibility.
+        """Maps each current module to the attribute names from older releases that the
+        module must still provide.
         """
         for module, names in self.names.items():
             now = self.paths.get(module) or present(module)
@@ -61,16 +61,18 @@ class Table:
 
 
 def present(path: str) -> str:
-    """Convert a module path that follows the repository's directory names to its import
-    path, such as `chandlery_common.dns` to `chandlery.common.dns`.
+    """Convert a directory-based module path to the installed import path.
+
+    For example, `chandlery_common.dns` becomes `chandlery.common.dns`.
     """
     package, dot, rest = path.partition(".")
     return TODAY.get(package, package) + dot + rest
 
 
 def released(path: str) -> str:
-    """Convert an import path to the form that follows the repository's directory names,
-    such as `chandlery.common.dns` to `chandlery_common.dns`.
+    """Convert an installed import path to the directory-based module path.
+
+    For example, `chandlery.common.dns` becomes `chandlery_common.dns`.
     """
     for package, now in TODAY.items():
         if f"{path}.".startswith(f"{now}."):
@@ -82,7 +84,8 @@ table = Table(TABLE.read_text())
 
 
 def spec_of(fullname: str) -> ModuleSpec | None:
-    """Return an import spec that resolves a former module path to the current module.
+    """Return an import spec that redirects a module path from an older release to the
+    current module.
 
     Return None if the path never existed, or if its parent package belongs to another
     project.
@@ -99,8 +102,8 @@ def spec_of(fullname: str) -> ModuleSpec | None:
     if spec is None and old not in table.packages:
         return None
     loader = _Moved(spec, old)
-    # Keep the current module's file path as the spec's `origin`, because `python -m`
-    # puts the origin into `sys.argv[0]`.
+    # Set the import spec's `origin` to the current module's file path. `python -m`
+    # copies this value into `sys.argv[0]`.
     origin = spec.origin if spec else None
     is_package = loader.is_package(fullname)
     return ModuleSpec(fullname, loader, origin=origin, is_package=is_package)
@@ -109,10 +112,11 @@ def spec_of(fullname: str) -> ModuleSpec | None:
 def spec_with_former_names(
     fullname: str, path: Sequence[str] | None
 ) -> ModuleSpec | None:
-    """Return an import spec that loads a module and adds aliases for the names that the
-    module had in older releases.
+    """Return an import spec that loads a module and adds backward-compatible aliases to
+    it.
 
-    Return None if the module needs no aliases.
+    The aliases are the module's attribute names from older releases. Return None if the
+    module needs no aliases.
     """
     names = table.additions.get(fullname, {})
     was_package = released(fullname) in table.packages
@@ -126,11 +130,11 @@ def spec_with_former_names(
 
 
 def hand_over(package: str) -> None:
-    """Make an old top-level package name an alias of the current package, such as
-    `chandlery_common` of `chandlery.common`.
+    """Redirect an old top-level package name to the current package.
 
-    A package's `__init__` calls this function when the package is imported under its
-    old name, directly from a source checkout.
+    For example, `chandlery_common` is redirected to `chandlery.common`. A source
+    checkout still allows importing a package under its old name. The package's
+    `__init__` then calls this function.
     """
     del sys.modules[package]
     spec = spec_of(package)
@@ -160,23 +164,24 @@ class _Moved(InspectLoader):
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         if self._today is None or self.is_package(spec.name):
-            # Returning None makes Python create a new, empty module for the old
-            # package. It cannot be an alias of one current package, because its
-            # submodules may have moved to several.
+            # Return None, so that Python creates an empty module for the old package
+            # name. An alias would not work, because the old package's submodules may
+            # now be in several different packages.
             return None
         today = import_module(self._today.name)
         answers = table.additions.get(self._today.name, {})
         if any(n in vars(today) or answers[n] != new for n, new in self._names.items()):
-            # The current module cannot serve as an alias, because one of the old names
-            # means something else there. Let Python create a separate module.
+            # An old attribute name has a different meaning in the current module, so
+            # the old module path cannot be a plain alias. Return None, so that Python
+            # creates a separate module.
             return None
         return today
 
     def exec_module(self, module: ModuleType) -> None:
         today = self._today.name if self._today else ""
         if module is sys.modules.get(today):
-            # Importing the module under its old name overwrote its `__spec__`, so
-            # restore the spec of its current name.
+            # Importing a module under its old name overwrites the module's `__spec__`.
+            # Restore the original `__spec__`.
             module.__spec__ = self._today
         else:
             _answer_for(module, self._names, today)
@@ -203,11 +208,12 @@ class _Moved(InspectLoader):
 
 
 def _answer_for(module: ModuleType, names: Names, today: str = "") -> None:
-    """Give `module` a `__getattr__` that resolves names from older releases.
+    """Add a module-level `__getattr__` that resolves attribute names from older
+    releases.
 
-    A missing attribute is first looked up in `names`, which maps old names to their
-    current locations. It is then looked up in the module whose import path is given by
-    the parameter `today`.
+    The `__getattr__` first looks in `names`, which maps old names to their current
+    locations. If the name is not there, it looks in a fallback module. The parameter
+    `today` is the import path of that fallback module.
     """
     own = vars(module).get("__getattr__")
 

@@ -29,8 +29,8 @@ NATIVE = "chandlery-native"
 # The documentation's root directory is found by searching for this file.
 GUIDE = "ARCHITECTURE.md"
 ROOT = Path(__file__).resolve().parent.parent
-"""The root of the source checkout. If chandlery was installed from a wheel, this
-directory contains only the Python package.
+"""The root directory of the source checkout. If chandlery was installed from a wheel,
+this is the installed package's directory instead.
 """
 PYTHON_MODULE = (sys.executable, "-P", "-m")
 """Command prefix that runs a module without putting the working directory on
@@ -82,7 +82,10 @@ def how_to_get_native() -> str:
 
 
 def documents() -> Path:
-    """Return the directory that documentation paths in messages are relative to."""
+    """Return the root directory of chandlery's documentation.
+
+    Error messages cite documentation files by their path relative to this directory.
+    """
     if (ROOT / GUIDE).exists():
         return ROOT
     found = _distribution()
@@ -105,8 +108,10 @@ def _has_pip() -> bool:
 
 
 def _folder_of_wheels() -> str:
-    """Return the directory of the wheel file from which chandlery was installed, if it
-    also contains a `chandlery-native` wheel. Otherwise return "".
+    """Return the local directory that contains a `chandlery-native` wheel, or "".
+
+    Only one directory is searched: the one from which chandlery's own wheel was
+    installed.
     """
     url = str(_origin().get("url", ""))
     folder = Path(unquote(urlsplit(url).path)).parent
@@ -145,9 +150,9 @@ def _native_source() -> str:
 
 
 def _without_password(url: str) -> str:
-    """Remove the user name and password from a recorded install URL.
+    """Remove the user name and password from the URL that chandlery was installed from.
 
-    Some installers keep the password when they record the URL. All of them keep the
+    Some package installers record this URL with its password. All installers record the
     user name, which may be an access token.
     """
     scheme, _, rest = url.partition("://")

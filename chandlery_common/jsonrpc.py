@@ -65,10 +65,12 @@ def call(
 ) -> Any:
     """Call a JSON-RPC method and return its result.
 
-    `most_bytes` and `depth` limit the size and nesting of the response. `token` is the
-    bearer token configured in the node's `[rpc]` settings. It defaults to the
-    environment variable CHANDLERY_RPC_TOKEN. That default is sent only to local or
-    private hosts, and to the URL in CHANDLERY_ENDPOINT.
+    `most_bytes` and `depth` limit the size and nesting of the response.
+
+    `token` is the bearer token configured in the node's `[rpc]` settings. Without this
+    argument, the token comes from the environment variable CHANDLERY_RPC_TOKEN. A token
+    from the environment is sent only to local or private hosts, and to the URL in
+    CHANDLERY_ENDPOINT.
 
     Raises NoAnswer if no response arrives, RpcAnswerError for an error response, and
     Unreadable if `url` is invalid.

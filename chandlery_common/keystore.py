@@ -94,11 +94,11 @@ def _key_in(row: object) -> object:
 
 
 MAX_SCRYPT_MEMORY_BYTES = 1 << 30
-# Upper limit on the product of the scrypt parameters n, r and p. It is eight times the
-# cost of a strong keystore, or about ten seconds of CPU time.
+# Upper limit on the product of the scrypt parameters n, r and p. The limit corresponds
+# to about ten seconds of CPU time, which is eight times what a strong keystore needs.
 MAX_SCRYPT_WORK = 1 << 24
-# When estimating the cost of scrypt, a smaller parameter n is rounded up to this value.
-# Large parameters r and p are slow even if n is tiny.
+# The cost estimate for scrypt uses at least this value for the parameter n. Without
+# this minimum, a tiny n would hide the cost of large parameters r and p.
 MIN_SCRYPT_N = 1 << 12
 MAX_PBKDF2_ROUNDS = 10_000_000
 MAX_FILE_BYTES = 64 * 1024
@@ -118,9 +118,11 @@ def read_key(
 ) -> bytes:
     """Read a 32-byte private key from a v3 keystore or a file of hex digits.
 
-    `password` is a callback that is used only for a keystore. It returns the candidate
-    byte encodings of the password. Raises Unreadable if the file is invalid. Raises
-    Exposed if `private` is true and other users can access the file.
+    `password` is a callback that returns the password in each byte encoding to try. The
+    callback is called only if the file is a keystore.
+
+    Raises Unreadable if the file is invalid. Raises Exposed if `private` is true and
+    other users can access the file.
     """
     text = decode_text(read_bytes(path, MAX_FILE_BYTES, private), str(path))
     if not text.lstrip().startswith(("{", "[")):
@@ -167,7 +169,7 @@ def encrypt(secret: bytes, address: bytes, password: str, n: int) -> dict[str, A
 def decrypt(keystore: object, password: str | Iterable[bytes]) -> bytes:
     """Decrypt a v3 keystore and return its secret. Raises KeystoreError.
 
-    `password` is either the typed text or its possible encodings, most likely first.
+    `password` is either a string or a sequence of byte strings to try in order.
     """
     fields = _lower_case(keystore)
     version = fields.get("version")
@@ -208,8 +210,8 @@ def _derivation(kdf: object, parameters: dict[str, Any]) -> Derivation:
             raise KeystoreError(f"scrypt n={n}, r={r} takes more than 1 GiB")
         if max(n, MIN_SCRYPT_N) * r * p > MAX_SCRYPT_WORK:
             raise KeystoreError(f"scrypt n={n}, r={r}, p={p} takes minutes to hours")
-        # Use pycryptodome's scrypt. OpenSSL's rejects n >= 2^16 with r = 1, which old
-        # wallets wrote.
+        # Use pycryptodome's scrypt rather than OpenSSL's. Old wallets wrote keystores
+        # with n >= 2^16 and r = 1, and OpenSSL rejects these parameters.
         return lambda password: bytes(
             scrypt(password, salt, length, n, r, p)  # type: ignore[arg-type]
         )

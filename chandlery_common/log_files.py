@@ -21,12 +21,12 @@ F_GETPATH = 50
 
 
 def reopen_on_hangup() -> None:
-    """Install a SIGHUP handler that reopens the log files to which stdout and stderr
-    are redirected, for use with logrotate.
+    """Install a SIGHUP handler that reopens the process's log files, for use with
+    logrotate.
 
-    If neither stream is redirected to a file, the behaviour depends on whether the
-    process has a terminal. With a terminal, SIGHUP still ends the process. Without one,
-    SIGHUP is ignored.
+    The log files are the files to which stdout and stderr are redirected. If there are
+    no log files, a process with a terminal still exits on SIGHUP. A process with
+    neither log files nor a terminal ignores SIGHUP.
     """
     named = {file: path for file in STREAMS if (path := _path_of(file))}
     if named or not _has_terminal():

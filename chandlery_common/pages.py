@@ -53,8 +53,8 @@ class File:
     content_type: str
     etag: str
     policy: str = ""
-    """Extra Content-Security-Policy directives that allow the file's inline script and
-    style by their hashes.
+    """Extra Content-Security-Policy directives for this file. They list the hashes of
+    the file's inline script and style, so that browsers allow both.
     """
     packed: bytes = b""
     """The gzip-compressed body."""

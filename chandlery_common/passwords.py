@@ -47,12 +47,14 @@ def from_environment() -> list[bytes] | None:
 
 
 def from_file(path: Path) -> list[bytes]:
-    """Read a password from a file, and return the byte encodings to try for it.
+    """Read a password from a file, and return the byte strings to try as the password.
 
-    Trailing line endings are removed. For compatibility with geth, the list includes
-    the file's raw bytes with any byte-order mark. For compatibility with chandlery's
-    first release, it includes the password without surrounding spaces. Raises
-    Unreadable if the file cannot be read or if other users can access it.
+    Trailing line endings are removed. The result includes two variants for
+    compatibility. The first is the file's raw bytes with any byte-order mark, as geth
+    reads them. The second is the password without surrounding spaces, as chandlery's
+    first release read it.
+
+    Raises Unreadable if the file cannot be read or if other users can access it.
     """
     data = read_bytes(path, MAX_BYTES, private=True)
     try:

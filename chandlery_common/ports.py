@@ -118,16 +118,16 @@ def _bound(host: str) -> socket.socket:
 def _leave_in_time_wait(holder: socket.socket) -> None:
     """Reserve a socket's port for about a minute by leaving a connection in TIME_WAIT.
 
-    Other searches for a free port then fail to bind the port. The intended server can
-    still bind it, because servers set SO_REUSEADDR (see socket(7)).
+    During that minute, other calls of `free_ports` cannot bind the port and skip it. A
+    server can still bind the port, because servers set SO_REUSEADDR (see socket(7)).
     """
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.listen(1)
     with socket.create_connection(holder.getsockname()) as far:
         holder.accept()[0].close()
-        # Wait until the accepted socket's FIN arrives before closing this end. Only the
-        # end that closes first enters TIME_WAIT, and that must be the end on the
-        # reserved port.
+        # Wait until the server side of the connection has closed, and only then close
+        # the client side. The side that closes first enters TIME_WAIT. That must be the
+        # server side, because it uses the port to be reserved.
         far.recv(1)
 
 

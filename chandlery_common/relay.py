@@ -39,9 +39,10 @@ BACKLOG = 1024
 
 @dataclass(frozen=True, slots=True, order=True)
 class LinkConditions:
-    """The faults injected into one direction of a network link: a partition (`cut`),
-    added delay and packet loss. Instances compare as greater if their faults are more
-    severe.
+    """The faults injected into one direction of a network link.
+
+    The faults are a partition (`cut`), added delay and packet loss. Instances are
+    ordered by severity, so `max` returns the worst conditions.
     """
 
     cut: bool = False
@@ -142,7 +143,9 @@ class Connections:
             await self._server.wait_closed()
 
     def drop(self) -> "list[asyncio.Task[None]]":
-        """Abort every connection, discarding data in transit. Return their tasks."""
+        """Abort every connection, discarding data in transit. Return the cancelled
+        asyncio tasks that were serving the connections.
+        """
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -170,11 +173,13 @@ class TcpRelay(Connections):
     def __init__(
         self, name: str, host: str, port: int, find: Find | None = None
     ) -> None:
-        """Create a relay to the server at host:port. `name` is also the random seed for
-        packet loss.
+        """Create a relay to the server at host:port.
 
-        The optional callback `find` chooses the server for each connection, given the
-        client's source port. If the callback returns None, the connection is closed.
+        `name` identifies the relay, and also seeds the random packet loss.
+
+        The optional callback `find` can choose a different server for each connection.
+        It takes the client's source port and returns a (host, port) pair. If it returns
+        None, the relay closes the connection.
         """
         super().__init__(self._forward)
         self.name = name

@@ -98,8 +98,8 @@ class Fields:
     def expect(self, names: Iterable[str]) -> None:
         """Declare the names of all valid fields in advance.
 
-        If a required field is missing, the error can then point out a misspelt field
-        that the user probably meant.
+        The names improve the error message for a missing required field. The message
+        can then point out an unknown field as a likely misspelling.
         """
         self._expected.update(names)
 
@@ -185,11 +185,11 @@ class Fields:
             yield type(self)(item, f"{self.where}.{name}[{number}]")
 
     def record(self, kind: type[Record], **defaults: object) -> Record:
-        """Validate the table, and return it as an instance of the dataclass given in
-        `kind`.
+        """Validate the settings table, and convert it to a dataclass instance.
 
-        The keyword arguments override the dataclass's default values. Passing Ellipsis
-        (`...`) as a default makes that field required.
+        The parameter `kind` is the dataclass. Keyword arguments override the default
+        values of its fields. Passing Ellipsis (`...`) as a default makes the field
+        required.
         """
         hints = _hints(kind, include_extras=True)
         self.expect(hints)
@@ -248,8 +248,10 @@ class Fields:
         return read(name, default)
 
     def _instead_of(self, missing: str) -> str:
-        """Return an error hint for a required field that is missing. The hint names the
-        unknown field that is most likely a misspelling of it.
+        """Return a hint for the error message about a missing required field.
+
+        The user may have misspelt the field's name, so the hint points out the most
+        similar unknown field.
         """
         unknown = set(self._table) - self._expected if self._expected else set()
         close = difflib.get_close_matches(missing, sorted(unknown), n=1, cutoff=0.0)

@@ -51,8 +51,9 @@ def shown_url(url: str) -> str:
     if hosts.startswith("HOST"):
         return url
     tail = path[0] if path else ""
-    # Hide everything after the scheme if the host cannot be identified reliably. An @
-    # after the first slash may mean that the slash is part of a password.
+    # Hide everything after the URL's scheme if the host cannot be identified reliably.
+    # For example, in "http://user:pass/word@host" the text before the first slash is
+    # not the host.
     if "@" in tail or not _HOSTS.fullmatch(hosts):
         return f"{scheme}://{HIDDEN}"
     before, after = HIDDEN + at if at else "", f"/{HIDDEN}" if tail else ""

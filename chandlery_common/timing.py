@@ -78,7 +78,7 @@ class TokenBucket:
 
     @property
     def is_rested(self) -> bool:
-        """True if the bucket is at least half full, so it was not recently empty."""
+        """True if the token bucket is at least half full."""
         return self._left >= self._most / 2
 
 

@@ -46,8 +46,9 @@ from chandlery.common.relay import (
 )
 
 OWN, MASK = IPv4Address("10.0.0.1"), IPv4Address("255.255.0.0")
-# Server port inside the network namespace. Clients use higher, ephemeral ports, so a
-# packet addressed to this port always travels from client to server.
+# Port of the server inside the network namespace. Clients use higher, ephemeral ports.
+# The destination port therefore shows whether a packet is going to the server or to a
+# client.
 PORT = 4000
 PACKET_BYTES = 1500
 # Maximum number of packets in flight in one direction of a link. Further packets are
@@ -58,8 +59,8 @@ TURN_PACKETS = 256
 # Packets may be delivered this much early, because event loop timers have millisecond
 # resolution.
 EARLY_S = 0.0005
-# Number of sockets fetched at a time from the helper process that creates them inside
-# the network namespace.
+# A helper process creates sockets inside the network namespace. This is the number of
+# sockets that it returns per request.
 STOCK = 32
 ANSWER_S = 60.0
 # TCP congestion control algorithm for the emulated links. It is fixed to the Linux
@@ -158,9 +159,9 @@ class Wires:
         near = await self._socket()
         try:
             near.bind((str(OWN), 0))
-            # Record the destination server under this connection's source port.
-            # `_arrive`, which accepts the tunnelled connection, uses the port to find
-            # the server.
+            # Remember which server this connection should reach, keyed by the link and
+            # the source port. The method `_arrive` accepts the other end of the
+            # connection and looks up the server there.
             self._servers[link, near.getsockname()[1]] = server
             await asyncio.get_running_loop().sock_connect(near, (link, PORT))
             return await asyncio.open_connection(sock=near)
@@ -277,8 +278,8 @@ def _enter_namespace() -> int:
         with suppress(PermissionError):
             ioctl(one, SIOCSIFTXQLEN, struct.pack("16si20x", DEVICE, PACKETS_MAX))
         ioctl(one, SIOCSIFFLAGS, struct.pack("16sH22x", DEVICE, IFF_UP))
-    # Disable the TCP metrics cache, so that values measured under earlier link
-    # conditions do not affect later connections.
+    # Disable the kernel's TCP metrics cache. Otherwise, measurements such as round-trip
+    # times would carry over to new connections after the link's conditions change.
     with suppress(OSError), open("/proc/sys/net/ipv4/tcp_no_metrics_save", "w") as file:
         file.write("1")
     return device

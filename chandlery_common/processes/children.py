@@ -55,8 +55,10 @@ class StartError(SupervisionError):
 
 @dataclass(frozen=True)
 class SystemAccount:
-    """The OS user to run a process as. It is selected either by a wrapper command such
-    as `unshare` (in `prefix`), or by a user id and a group id.
+    """The OS user that a child process runs as.
+
+    There are two ways to select the user. `prefix` holds a wrapper command such as
+    `unshare`. Alternatively, `user` and `group` hold numeric ids.
     """
 
     prefix: tuple[str, ...] = ()
@@ -111,7 +113,11 @@ class Processes:
     """
 
     def __init__(self, on_death: OnDeath | None = None) -> None:
-        """Call `on_death(pid, usage)` for each reaped process, including orphans."""
+        """Create the process manager.
+
+        The optional callback `on_death(pid, usage)` is called for each reaped process,
+        including adopted orphans.
+        """
         self._children: dict[int, Child] = {}
         self._on_death = on_death
 
@@ -201,10 +207,11 @@ def describe_exit(code: int) -> str:
 
 
 def component_cgroup(name: str) -> Path | None:
-    """Create and return the cgroup directory $CHANDLERY_CGROUP/NAME for a component.
+    """Create the cgroup directory $CHANDLERY_CGROUP/NAME for a group of server
+    processes, and return its path.
 
-    Return None if the environment variable is unset. A cgroup lets the kernel measure
-    and filter the activity of all the component's processes together.
+    Return None if the environment variable is unset. The cgroup lets the kernel measure
+    and filter the activity of these processes together.
     """
     folder = os.environ.get(CGROUP_SETTING)
     if not folder:

@@ -184,8 +184,9 @@ class Component:
         self.state = RunState.STOPPED
         self.restarts = 0
         self.exit: str | None = None
-        # Return code of the last failure, negative for a signal as in `subprocess`. It
-        # is None if the component failed to start.
+        # Return code of the server process that caused the last failure. As in
+        # `subprocess`, a negative code means a signal. The value is None after a failed
+        # start.
         self.exit_code: int | None = None
         # Seconds for which the component ran before its most recent failure.
         self.lived_s = 0.0
@@ -248,9 +249,9 @@ class Component:
         """Stop the servers in reverse start order, and kill any that do not exit in
         time.
 
-        Pass `hand_over=False` if nothing depends on these servers any more. A server
-        that defines a `quit_signal` then gets that signal, which makes it exit without
-        draining connections or transferring leadership.
+        Pass `hand_over=False` for a faster stop if nothing depends on these servers any
+        more. Servers that define a `quit_signal` then get that signal. They exit
+        without draining connections or transferring leadership.
         """
         async with self._changing:
             was_paused = self.state is RunState.PAUSED
@@ -344,10 +345,10 @@ class Component:
         await server.after_ready()
 
     def _on_exit(self, child: Child) -> None:
-        """Handle the exit of a server process by killing the component's other
-        processes and marking the component as dead.
+        """Handle the unexpected exit of a server process.
 
-        An exit while the component is being started or stopped is ignored here.
+        Kill all other processes in the same group of servers, and mark the group as
+        dead. Do nothing if the group is being started or stopped.
         """
         if self._changing.locked() or self.state not in {
             RunState.RUNNING,

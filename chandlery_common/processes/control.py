@@ -139,9 +139,11 @@ def call_control(
 class ComponentState:
     """The current state of a supervised component (a group of processes).
 
-    CPU time and I/O bytes are totals since the supervisor started, across restarts. To
-    find all of the component's processes, use `pids` and their descendants. `pid` alone
-    is not enough, because PostgreSQL started by Patroni is not a child of Patroni.
+    CPU time and I/O bytes are totals since the supervisor started, across restarts.
+
+    To find all processes of the component, use the list `pids` and the descendants of
+    those processes. The descendants of the single `pid` are not enough. For example,
+    Patroni starts PostgreSQL as a detached process.
     """
 
     name: str
@@ -302,8 +304,9 @@ def _unanswered(path: Path, op: str, error: Exception) -> ControlError:
 
 
 def _command(path: Path, verb: str) -> str:
-    """Return the `chandlery` command line that starts or stops the supervisor whose
-    control socket is at `path`. `verb` is "up" or "down".
+    """Return a `chandlery` command line that starts or stops a supervisor.
+
+    `path` is the supervisor's control socket. `verb` is "up" or "down".
     """
     folder = folder_of(path)
     if folder == path.parent:
@@ -311,8 +314,9 @@ def _command(path: Path, verb: str) -> str:
     rung = "RUNG"
     with suppress(Unreadable, LookupError, TypeError):
         found = read_json(folder / "rung.json")["rung"]
-        # Put the topology name from rung.json into the suggested command only if it
-        # consists of letters, because the file could contain anything.
+        # The file rung.json holds the deployment topology's name. Use the name in the
+        # suggested shell command only if it consists of letters, because the file could
+        # contain anything.
         rung = found if str(found).isalpha() else rung
     return f"chandlery central {verb} {rung} --dir {quote(str(folder))}"
 

@@ -46,8 +46,8 @@ class Usage:
     """Resource totals since the supervisor started. `rss_bytes` is a current value."""
 
     cpu_seconds: float = 0.0
-    # Resident memory: the sum of each process's private memory, plus the shared memory
-    # of the process that maps the most.
+    # Resident memory in bytes. Private memory is summed over all processes. Shared
+    # memory is counted only once, using the largest value of any process.
     rss_bytes: int = 0
     read_bytes: int = 0
     write_bytes: int = 0
@@ -67,7 +67,7 @@ class Stat:
 
     parent: int
     cpu_seconds: float  # This includes the CPU time of reaped children.
-    # True if the process has exited (see `_has_ended`) but is not yet reaped.
+    # True if the process has exited but has not been reaped yet.
     dead: bool = False
 
 
@@ -75,8 +75,10 @@ class Meter:
     """Attributes processes to components and sums their resource usage."""
 
     def __init__(self, folder: str = "") -> None:
-        """Create a meter. `folder` is the supervisor's data directory, which is used to
-        distinguish its processes from those of other supervisors.
+        """Create a resource meter.
+
+        `folder` is the supervisor's data directory. The meter uses this path to
+        distinguish this supervisor's processes from those of other supervisors.
         """
         self._folder = folder
         self._roots: dict[str, set[int]] = defaultdict(set)
@@ -154,8 +156,9 @@ class Meter:
         return f"{self._folder}:{name}"
 
     def _claim_orphans(self, table: Mapping[int, Stat]) -> None:
-        """Find orphans that were reparented to this process, and assign each one to the
-        component named in its environment variables.
+        """Assign adopted orphan processes to their components (groups of servers).
+
+        Each orphan's environment variable CHANDLERY_COMPONENT names its component.
         """
         for pid, stat in table.items():
             if stat.parent == os.getpid() and pid not in self._owner and not stat.dead:

@@ -70,10 +70,13 @@ class AlwaysRestart:
 class RestartCrashed:
     """A restart policy that restarts a crashed component after one second.
 
-    An exit with code 0 or by SIGKILL is assumed to be intentional, so the component
-    stays down unless `killed_too` is true. A component also stays down if it crashes
-    repeatedly. The same applies to the exit codes 2 (usage error), 3 (unsafe operation)
-    and 4 (storage error), because a restart would not fix those problems.
+    The component is not restarted in these cases:
+
+    - It exited with code 0 or by SIGKILL, which is assumed to be intentional. Pass
+      `killed_too=True` to restart it anyway.
+    - It has crashed too many times in a row.
+    - It exited with code 2 (usage error), 3 (unsafe operation) or 4 (storage error). A
+      restart would not fix these problems.
     """
 
     def __init__(self, killed_too: bool = False) -> None:
@@ -335,8 +338,9 @@ class ComponentSupervisor:
         try:
             await self._start_one(component)
         except (SupervisionError, OSError) as error:
-            # Only log the error. The failed start has already triggered `_on_dead`,
-            # which schedules any further restart.
+            # Logging the error is enough. The failed start has already called
+            # `_on_dead`, and that method schedules the next restart attempt if there is
+            # one.
             self.say(f"{component.name} failed to restart: {error}")
 
     def _forget_restart(self, name: str) -> None:
@@ -373,16 +377,18 @@ def sweep(folder: Path) -> int:
         if time.monotonic() > deadline:
             raise StartError(f"processes {left} of {folder} survive SIGKILL")
         time.sleep(GONE_POLL_S)
-        # Keep waiting for processes that are still exiting. `leftovers` misses them
-        # because their environment is no longer readable, but they may still hold their
-        # ports.
+        # Also keep waiting for killed processes that are still exiting, because they
+        # may still hold their ports. The function `leftovers` cannot find these
+        # processes, because their environment variables are no longer readable.
         left = sorted({*leftovers(folder), *filter(is_alive, left)})
     return len(first)
 
 
 def leftovers(folder: Path) -> list[int]:
-    """Return the pids of the live processes that were started by a supervisor of the
-    data directory `folder`, and the pids of their children.
+    """Return the pids of all live server processes that belong to the data directory
+    `folder`.
+
+    The result includes the children of those processes.
     """
     table = read_table()
     marked = {
