@@ -90,8 +90,8 @@ class RecentBlocks:
         with self._lock:
             if number in self._heads:
                 return
-            # Cache only the block and its receipts. `head` may be a FinalBlock with
-            # more fields, but those can be read from the block store.
+            # `head` may be a `FinalBlock`, which has additional fields. Leave those
+            # fields out of the cache, because they can be read from the block store.
             self._heads[number] = BlockAndReceipts(head.block, head.receipts), size
             self._bytes += size
             while len(self._heads) > 1 and (
@@ -160,8 +160,8 @@ class NodeChain(Chain):
         self._peer_details = peer_details
         self.certificate_days_left: Callable[[], float | None] = lambda: None
         self.why_silent = ""
-        """A reason why this validator is not signing. If it is not empty, the status
-        shows it instead of the reason that consensus reports.
+        """An explanation of why this validator is not signing, or "". A non-empty value
+        overrides the consensus engine's explanation in the node's status.
         """
         self.why_not_public = ""
         """The reason why the configured public JSON-RPC port could not be opened, or ""
@@ -180,9 +180,9 @@ class NodeChain(Chain):
         self.heads, self.admitted = driver.heads, driver.admitted
         self._pending_turn = asyncio.Lock()
         self._pending: tuple[object, Pending] | None = None
-        """A cache of the block that JSON-RPC returns for the "pending" tag, as (key,
-        block). The key consists of the block environment and the transaction hashes
-        from which the block was built.
+        """The cached result for the JSON-RPC block tag "pending", as (cache key,
+        block). The key consists of the block's execution environment and transaction
+        hashes.
         """
 
     def stop(self) -> None:
@@ -356,9 +356,9 @@ class NodeChain(Chain):
             self._peer_details(),
         )
         for row in status["validators"]:
-            # For this node, report the peer protocol version that it actually
-            # advertises. That version is lower if the installed native executor lacks
-            # newer hard forks.
+            # In this node's own row, report the peer protocol version that the node
+            # advertises. The node advertises a lower version if its EVM executor lacks
+            # the newest hard forks.
             if row["self"]:
                 row["wire_version"] = wire_version_with(self.executor.newest_fork)
         disk = self._disk.status() if self._disk else None
@@ -407,9 +407,9 @@ class NodeChain(Chain):
             return ()
         header = self.stored_header(number)
         if header is None and isinstance(self._store, SqliteBlockStore):
-            # The block was pruned, so use the newest earlier block that is still
-            # stored. Both have the same validators, because blocks that change the
-            # validator set are never pruned.
+            # The requested block was pruned, so use the nearest earlier block that is
+            # still stored. Both blocks have the same validator set, because pruning
+            # keeps every block that changes the set.
             header = self._store.header_up_to(number)
         if header is None:
             return ()

@@ -18,8 +18,8 @@ from chandlery.node.chain.changes import Change
 
 Status = dict[str, Any]
 
-# Identifiers of diagnosed problems, or prefixes of such identifiers. `watches.py` uses
-# them to decide when a logged warning can be cleared.
+# Each of the following constants identifies a diagnosed problem, or is the prefix of an
+# identifier. `watches.py` uses the identifiers to detect that a problem has ended.
 MISSING = "missing: "
 CLOCK = "the clock of "
 LEFT_BEHIND = "left behind at block "
@@ -32,12 +32,14 @@ DISK_FILLING = "the disk will be full soon"
 CERTIFICATE = "the public certificate"
 
 CLOCK_OFF_S = 5.0
-"""A clock that differs from the validators' median by more than this is reported as a
-fault. Blocks are not refused until the difference exceeds `max_clock_drift_s`.
+"""A validator's clock is reported as faulty if it differs from the median of all
+validators' clocks by more than this number of seconds. Blocks are refused only when the
+difference exceeds `max_clock_drift_s`.
 """
 CLOCK_REMARKED_S = 2.0
-"""A clock that differs from the validators' median by more than this is mentioned, but
-not as a fault. The difference is still harmless, but clock drift tends to grow.
+"""The operator gets a notice if a validator's clock differs from the median of all
+validators' clocks by more than this number of seconds. A difference of this size is
+harmless, but clock drift tends to grow.
 """
 
 
@@ -51,12 +53,13 @@ def clock_offset_s(status: Status) -> float:
 def clocks_off(
     status: Status, least_s: float = CLOCK_OFF_S, most_s: float = inf
 ) -> Iterator[tuple[str, str]]:
-    """Yield a (problem identifier, message) pair for each validator clock that is wrong
-    by more than `least_s` and at most `most_s` seconds.
+    """Yield a (problem identifier, message) pair for each inaccurate validator clock.
+
+    A clock is reported if its error in seconds is above `least_s` and at most `most_s`.
     """
     others, right_s = _ahead_s(status), -clock_offset_s(status)
-    # Only this node's clock and one other are known, so there is no majority to show
-    # which of them is wrong.
+    # Only two clocks are known: this node's and one peer's. There is no majority to
+    # show which clock is wrong.
     if len(others) == 1:
         remedy = "this machine's: set both by NTP"
         off = [(CLOCK + a, s, remedy) for a, s in others.items()]
@@ -77,8 +80,8 @@ def clocks_off(
 
 
 FAR_MS = 20
-"""Round-trip time between validators at which network delay becomes the main part of
-transaction latency and is reported to the operator.
+"""Threshold for the round-trip time between validators. Above it, network delay
+dominates transaction latency, and the operator is told about the delay.
 """
 
 
@@ -186,7 +189,9 @@ def left_behind(status: Status, change: Change) -> list[str]:
 
 
 def loss(status: Status, behind: list[str]) -> str:
-    """Describe whether the chain can continue without the validators in `behind`."""
+    """Describe whether a quorum would remain if the validators listed in `behind`
+    stopped.
+    """
     left, quorum = len(status["validators"]) - len(behind), status["quorum"]
     if left < quorum:
         return f"{left} would be left, {quorum} are needed: the chain would halt"
@@ -226,8 +231,9 @@ def announcements(status: Status) -> Iterator[tuple[str, str]]:
 def difference(
     now: Status, later: Status, nothing: str = "the settings stay as they are"
 ) -> str:
-    """Describe how the chain settings in `later` differ from those in `now`. If they do
-    not differ, return the text given as `nothing`.
+    """Describe the differences between the current and the future chain settings.
+
+    If there are no differences, return the text in the argument `nothing`.
     """
     changed = [
         f"{name} {later[name]} instead of {was}"
@@ -252,9 +258,9 @@ def countdown(status: Status) -> str:
 
 
 class StartWatch:
-    """Produces log messages that count down to the genesis time.
+    """Produces log messages that count down to the chain's start (the genesis time).
 
-    There is one on the first call, one whenever the remaining time has halved, and one
+    A message is produced on the first call, whenever the remaining time has halved, and
     when the chain starts.
     """
 
@@ -283,13 +289,11 @@ of days. Automatic renewal normally happens a month before expiry, so it has pro
 failed by then.
 """
 FOREIGN_SIGNATURE_S = 600.0
-"""Time for which a warning is shown after this node has seen a message that was signed
-with its key but not by itself.
+"""Seconds for which the node warns that its key is in use elsewhere. The warning starts
+when the node receives a message signed with its own key by someone else.
 """
 NOT_ADMITTED = "no validator, candidate or observer"
-"""Text that appears in a node's error message when it refuses a connection from a peer
-that it has not invited.
-"""
+"""Part of the error message with which a node refuses an uninvited peer."""
 START = "genesis time"
 """Identifier of the notice that the chain has not started yet."""
 STALL = "no block"
@@ -429,8 +433,11 @@ def _margin(status: Status, margin: int) -> str:
 
 
 def is_taking_part(address: str, status: Status) -> bool:
-    """Return whether a validator that was missing is seen to sign again, or has been
-    removed from the validator set."""
+    """Return whether a previously missing validator no longer counts as missing.
+
+    That is the case if the validator signs blocks again, or if it has been removed from
+    the validator set.
+    """
     row = next((r for r in status["validators"] if r["address"] == address), None)
     if row is None:
         return True
@@ -451,9 +458,9 @@ def _gone(status: Status) -> list[Status]:
 def _is_gone(row: Status, status: Status, is_validator: bool) -> bool:
     """Return whether the validator described by `row` is absent from consensus.
 
-    `is_validator` says whether the reporting node is itself a validator. If so, it can
-    judge by the consensus messages that it receives. A non-validator may have only the
-    final blocks as evidence.
+    `is_validator` says whether `status` comes from a validator. A validator can detect
+    absent peers from the consensus messages that it receives. Other nodes may have only
+    the finalized blocks as evidence.
     """
     if row.get("self"):
         return not row.get("has_log", True)
@@ -643,8 +650,8 @@ def _own_role(status: Status) -> Iterator[Finding]:
 
 
 def _continued(status: Status) -> Iterator[Finding]:
-    """Report each occasion on which the remaining validators resumed the chain after
-    other validators had lost their keys (`chandlery genesis continue`).
+    """Report each time that the chain was resumed with `chandlery genesis continue`.
+    Operators run that command after too many validator keys were lost for a quorum.
     """
     for record in status.get("continued", ()):
         yield Finding(
@@ -703,8 +710,8 @@ def _is_validator(status: Status) -> bool:
 def _has_a_double(status: Status) -> bool:
     """Return whether another node appears to be using this node's key.
 
-    The two nodes then keep replacing each other's connections, so this node cannot tell
-    which validators are really offline.
+    Peers then keep dropping the connection of one node in favour of the other. This
+    node therefore cannot tell which validators are really offline.
     """
     return any(r.get("self") and r.get("is_doubled") for r in status["validators"])
 

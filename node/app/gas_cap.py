@@ -33,9 +33,9 @@ TRIAL_TIME_MS = 30_000
 normally runs out of gas long before this limit.
 """
 MAX_REFUSED_TRIALS = 4
-"""Once this number of transactions in one request have been simulated and found to
-exceed the gas cap, the request's other transactions with a gas limit above the cap are
-refused without simulation.
+"""Maximum number of simulated transactions per request that may exceed the gas cap. At
+this count, the node stops simulating the request's transactions. It refuses any
+remaining transaction whose gas limit is above the cap.
 """
 
 Answer = Hash32 | TxError
@@ -83,9 +83,10 @@ async def _gas_used(chain: Chain, raw: bytes, cap: int) -> int:
         to=tx.to,
         data=tx.data,
         value=tx.value,
-        # Simulate with somewhat more gas than the cap. When a nested call runs out of
-        # gas, each caller keeps 1/64 of its own gas (EIP-150). Without the extra gas, a
-        # transaction that runs out could therefore appear to stay below the cap.
+        # Simulate with one eighth more gas than the cap. A transaction can fail for
+        # lack of gas and still leave some gas unused, because each calling contract
+        # keeps 1/64 of its gas (EIP-150). With exactly the cap, that transaction would
+        # appear to need less than the cap.
         gas=min(tx.gas_limit, cap + cap // 8),
         access_list=tuple(
             (account, tuple(int.from_bytes(slot, "big") for slot in slots))

@@ -45,8 +45,8 @@ class FilePoolJournal:
         """Accepted transactions that are still in the pool."""
         self._waiting_bytes = 0
         self._unwritten: deque[bytes] = deque()
-        # The journal's file descriptor. While it is None, the next write replaces the
-        # whole file instead of appending to it.
+        # The journal's file descriptor, or None. If it is None, the next write replaces
+        # the whole file instead of appending.
         self._file: int | None = None
         self._size = 0
 
@@ -80,8 +80,8 @@ class FilePoolJournal:
 
     def forget(self, hashes: Iterable[Hash32]) -> None:
         for tx_hash in hashes:
-            # Most hashes are not in this journal, because it holds only the
-            # transactions of this node's own clients.
+            # Most of these transactions were never written to the journal. The journal
+            # holds only transactions that clients submitted directly to this node.
             if tx_hash in self._waiting:
                 self._forget(tx_hash)
                 self._unwritten.extend(_record(GONE, tx_hash))
@@ -189,11 +189,12 @@ MAX_BYTES = 4 * 1024 * 1024
 
 
 class KnownNodes:
-    """The file of other nodes' addresses, by which a restarted node finds peers that
-    have moved. It implements `node.driver.ports.RecordKeeper`.
+    """A file that stores the network addresses of other nodes. After a restart, the
+    node uses the file to find peers whose address has changed.
 
-    Each line holds one record in hex, followed by a readable comment. Damaged lines are
-    skipped, since peers send the records again.
+    This class implements `node.driver.ports.RecordKeeper`. Each line holds one address
+    record in hex, followed by a readable comment. Damaged lines are skipped, because
+    peers send the records again.
     """
 
     def __init__(self, directory: Path) -> None:

@@ -149,14 +149,15 @@ def open_state(
     settings: StateSettings,
     store: BlockStore,
 ) -> Executor:
-    """Open the block executor with a chain state that matches the stored blocks. Raises
-    ExecutorUnavailable and ExecutorFailed.
+    """Open the block executor with a chain state that matches the stored blocks.
 
-    The stored blocks are authoritative. The state can be ahead of them if the block
-    store was restored from a backup or lost its newest blocks. In that case, the state
-    is moved aside and recomputed from the blocks. The lost blocks are later fetched
-    from peers. The separate log of signed messages still prevents this node from
-    signing at their heights again.
+    The stored blocks are authoritative. The state can be ahead of the blocks, for
+    example if the block store was restored from a backup. The state is then moved aside
+    and recomputed from the blocks, and the missing blocks are fetched from peers. The
+    node cannot sign twice at those heights, because its log of signed messages is kept
+    separately.
+
+    Raises ExecutorUnavailable and ExecutorFailed.
     """
 
     def opened() -> Executor:
@@ -234,8 +235,8 @@ async def _run(
 ) -> Callable[[], None] | None:
     """Run the node until it stops.
 
-    Return None if the process should exit. If the node should restart instead, return a
-    function that the caller must call before restarting it.
+    Return None if the process should exit. If the node should restart, return a
+    callback instead. The caller must run the callback before the restart.
     """
     await wait_for_addresses(_hosts(config))
     public = config.public
@@ -271,10 +272,10 @@ async def _run(
 async def _signing(
     node: Node, config: NodeConfig, genesis: Genesis, key: PrivateKey
 ) -> Callable[[], None]:
-    """Wait until this validator can safely sign again after losing its log of signed
-    messages, and then stop the node.
+    """Recover a validator that has lost its log of signed messages.
 
-    Return a function that creates a new log, to be called before the restart.
+    Wait until signing is safe again, and then stop the node. Return a callback that
+    creates a new log. The caller runs the callback and restarts the node.
     """
     above = await until_safe(node.driver, key.address)
     return partial(sign_again, config.directory, genesis, key.address, above)
@@ -370,8 +371,8 @@ def _hosts(config: NodeConfig) -> list[str]:
 def _unused_cores(config: NodeConfig) -> str:
     """Return a warning if the `threads` setting leaves CPU cores unused, or else "".
 
-    There is no warning if other node directories exist next to this one, because the
-    limit is then probably meant to share the machine.
+    There is no warning if the parent directory contains other nodes. Those nodes
+    probably share this machine, so the thread limit is intended.
     """
     threads, cores = config.executor.threads, os.cpu_count() or 1
     directory = config.directory.resolve()
@@ -394,13 +395,13 @@ def _open_ports(
     stack.callback(directory.close)
     lanes, close_lanes = thread_lanes()
     stack.callback(close_lanes)
-    # If the genesis file has changed and this node has not been used yet, switch the
-    # directory to the new genesis. Allow that only if peers are configured, because
-    # otherwise the change is probably a mistake.
+    # The operator may have replaced genesis.json. If the node has not been used yet,
+    # adopt the new genesis. Do so only if peers are configured; without peers, the
+    # replacement is probably a mistake.
     if config.p2p.peers:
         directory.follow_genesis(genesis.digest, key.address)
-    # Open the stores before the executor's state, because opening them verifies that
-    # this directory belongs to this network.
+    # Opening the stores verifies that the directory belongs to this network. So open
+    # the stores first, before the executor touches its state files.
     store, safety = directory.open_stores(genesis.digest, key.address)
     stack.callback(store.close)
     stack.callback(safety.close)
@@ -416,8 +417,8 @@ def _open_ports(
     domain = SigningDomain(genesis.chain_id, genesis.digest)
 
     def invited() -> set[Address]:
-        """Return the nodes that may connect without being validators now: those that
-        the operator has invited, and all former validators.
+        """Return the non-validator nodes that may connect: the nodes invited by the
+        operator, and all former validators.
         """
         return {*invitations(), *genesis.validators.addresses, *store.signers}
 

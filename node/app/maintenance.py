@@ -39,7 +39,9 @@ Steps are kept short, because a new block cannot be written while a step is runn
 
 @dataclass(slots=True)
 class _Expired:
-    """The data that one pruning step deletes, up to but excluding the height `end`."""
+    """The old blocks and index entries that one pruning step deletes. All of them lie
+    below the block height `end`.
+    """
 
     end: int
     heights: list[int] = field(default_factory=list)
@@ -100,10 +102,11 @@ class Maintenance:
                 log.info("the log index has reached block %d", self.index.height)
 
     async def prune(self, thread: ThreadOffload) -> None:
-        """Delete all blocks except the newest `keep_blocks`.
+        """Delete old blocks, keeping at least the newest `keep_blocks` blocks.
 
-        The count starts at the newest block whose state is on disk, not at the chain
-        head. Later blocks are always kept, because a restart must execute them again.
+        The state on disk can lag behind the chain head. Blocks newer than that state
+        are always kept, because a restart must execute them again. They do not count
+        towards `keep_blocks`.
         """
         store, lanes = self.store, self.lanes
         if self.keep_blocks:

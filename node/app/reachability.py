@@ -83,9 +83,11 @@ PROBE_S = 3.0
 
 
 def endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
-    """Return a function that turns the IP address seen by peers into this node's
-    HOST:PORT. It returns "" unless `[p2p] address` is "auto" and the address belongs to
-    this machine, not to a router.
+    """Return a function that determines this node's public HOST:PORT.
+
+    The function's argument is this node's IP address as its peers see it. The function
+    returns "" if the setting `[p2p] address` is not "auto". It also returns "" if the
+    IP address is local-only or belongs to another device, such as a router.
     """
 
     def found(seen: str) -> str:
@@ -114,11 +116,11 @@ def hindrance(status: Status) -> str:
 
 
 def reaches_itself(status: Status) -> bool:
-    """Return whether the endpoint that this node announces appears to be reachable.
+    """Return whether other machines appear able to connect to this node.
 
-    It is if a peer on another machine has connected to this node, or if a test
-    connection to the endpoint succeeds. The test can fail wrongly behind a router that
-    does not support NAT hairpinning.
+    An inbound connection from another machine counts as proof. Otherwise this function
+    tries to connect to the node's announced endpoint. That test can fail wrongly behind
+    a router without NAT hairpinning.
     """
     endpoint = str(status.get("endpoint") or "").partition(" ")[0]
     if not endpoint or any(peer["inbound"] for peer in _far_peers(status)):

@@ -31,9 +31,9 @@ log = logging.getLogger("chandlery")
 
 BLOCKS_WITHOUT_US = 2
 SETTLING_POLLS = 5
-"""Number of consecutive polls in which a quorum of validators must be connected before
-their reported block heights are used. Polls are a second apart and peers report every
-two seconds, so by then every height is up to date.
+"""Number of consecutive status polls for which a quorum of validators must stay
+connected. Only then are the validators' reported block heights trusted to be current.
+Polls are one second apart, and peers report their height every two seconds.
 """
 LOOK_S = 1.0
 WHY_SILENT = (
@@ -67,14 +67,17 @@ class LostLogRecovery:
         self._own = own
         self._looks = 0
         self._found: int | None = None
-        """The highest block height reported by this node or a connected validator, as
-        of the time when a quorum had first been connected for SETTLING_POLLS polls.
-        None until then.
+        """The highest block height among this node and the connected validators. It is
+        recorded once, after a quorum has stayed connected for SETTLING_POLLS status
+        polls. Until then it is None.
         """
 
     def safe_height(self, status: ObservedStatus) -> int | None:
-        """Return the block height above which this validator can sign without
-        contradicting its lost log, or None if that is not known yet.
+        """Return the block height above which this validator can safely sign, or None
+        if that height is not known yet.
+
+        The validator has lost its log of signed messages, so it must avoid every height
+        at which it may have signed before.
         """
         if self._found is None:
             self._found = self._highest(status)

@@ -140,12 +140,12 @@ class StagedSnapshot:
     verifier: ChainVerifier
 
     def install(self, distrust_log: bool) -> int:
-        """Replace the node's blocks and state with the snapshot's, and return the
-        node's new height. Blocks that are newer than the snapshot are kept.
+        """Replace the node's blocks and state with those of the snapshot, and return
+        the node's new height. Blocks newer than the snapshot are kept.
 
-        If `distrust_log` is set, the node's log of signed messages is moved aside. That
-        is needed when the node's directory may itself be an old backup, whose log is
-        incomplete. Raises DirectoryInUse and StorageFailed.
+        If `distrust_log` is set, the node's log of signed messages is moved aside. Set
+        it if the node's directory may come from an old backup, because the log would
+        then lack recent signatures. Raises DirectoryInUse and StorageFailed.
         """
         with closing(StateDirectory.open(self.directory)) as opened:
             with closing(SqliteBlockStore(self.folder / "blocks")) as store:
@@ -166,8 +166,8 @@ class StagedSnapshot:
                 )
             except StorageFailed:
                 # The node's old block store is missing or damaged, so there are no
-                # newer blocks to keep. That is normal, since it is the usual reason for
-                # a restore.
+                # newer blocks to keep. This is not an error: a damaged store is the
+                # usual reason for a restore.
                 return
             batches = (
                 old.between(first, MAX_HEIGHT) if old.oldest <= first else iter(())

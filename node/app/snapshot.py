@@ -58,12 +58,12 @@ def take_snapshot(
 ) -> tuple[Manifest, int]:
     """Write a snapshot file of the node's state and blocks.
 
-    The argument `blocks` is the number of newest blocks to include; by default, all are
-    included. `endpoint` is the URL of a running node's private JSON-RPC port, if it
-    differs from the one in node.toml.
+    The argument `blocks` limits the snapshot to that number of newest blocks. The
+    argument `endpoint` overrides the private JSON-RPC URL from node.toml; it is used
+    only if the node is running.
 
-    Return the snapshot's manifest, and the height from which the snapshot contains
-    every block. Raises CommandError, StorageFailed and ExecutorFailed.
+    Return the snapshot's manifest and a block height. From that height on, the snapshot
+    contains every block. Raises CommandError, StorageFailed and ExecutorFailed.
     """
     genesis = load_genesis(config.directory)
     with ExitStack() as stack:

@@ -22,8 +22,8 @@ from chandlery.node.transport.mesh import PeerDetails
 VERSION = version("chandlery")
 NOBODY = PeerDetails()
 OVERDUE_FACTOR = 3
-"""The status reports the chain as overdue when no new block has arrived for this number
-of empty block periods.
+"""An idle chain produces an empty block at a fixed interval. After this number of
+intervals without a block, the status reports the next block as overdue.
 """
 
 

@@ -45,8 +45,8 @@ as a warning.
 class StallWatch:
     """Produces log messages about a chain that has stopped producing blocks.
 
-    There is one when the stall begins, more at growing intervals, and one when blocks
-    resume.
+    The first message comes when the stall begins. Reminders follow at growing
+    intervals, and a last message says that blocks have resumed.
     """
 
     def __init__(self) -> None:
@@ -77,11 +77,11 @@ class StallWatch:
 
 
 class TroubleWatch:
-    """Produces log messages about persistent problems, at growing intervals, and a
-    message when a problem ends.
+    """Produces log messages about persistent problems of a node.
 
-    It is silent while the chain is stalled, because `StallWatch` then lists the
-    problems. Low disk space is left to `DiskSpace`.
+    A warning is repeated at growing intervals, and a final message says that the
+    problem has ended. Two cases are left to other classes: `StallWatch` lists the
+    problems while the chain is stalled, and `DiskSpace` reports low disk space.
     """
 
     def __init__(self) -> None:
@@ -138,11 +138,10 @@ def _faults(status: Status) -> Iterator[tuple[str, str]]:
 
 
 def _is_over(subject: str, status: Status) -> bool:
-    """Return whether the status shows that the problem identified by `subject` is
-    really resolved.
+    """Return whether the status shows that the problem `subject` is really resolved.
 
-    It is not enough that the problem is no longer diagnosed. That also happens when a
-    worse problem hides it, or when this node can no longer observe its cause.
+    A problem can vanish from the diagnosis without being resolved. A worse problem may
+    hide it, or this node may no longer be able to observe its cause.
     """
     others = [row for row in status["validators"] if not row.get("self")]
     named = [row for row in others if row["address"] in subject]
@@ -152,8 +151,9 @@ def _is_over(subject: str, status: Status) -> bool:
         unknown = [row for row in named or others if row.get("clock_ahead_s") is None]
         is_seen = not unknown or (not named and len(unknown) < len(others))
         return is_seen and not any(clocks_off(status))
-    # This warning says that some validators would stop at a scheduled settings change.
-    # If it disappears because that height was reached, the problem was not resolved.
+    # The warning says that outdated validators will stop at the block height of a
+    # scheduled settings change. The warning also vanishes when the chain reaches that
+    # height. So count the problem as resolved only before that height.
     if subject.startswith(LEFT_BEHIND):
         return bool(status["head"]["height"] + 1 < int(subject.rpartition(" ")[2]))
     signing, disk = status["consensus"]["signing"], status.get("disk")
@@ -196,9 +196,9 @@ Usage = Callable[[Path], tuple[int, int, int]]
 class DiskSpace:
     """Monitors the free space on a node's disk, for the node's status and log.
 
-    A node stops signing when its disk is full. The first warning therefore comes early,
-    while the space would still last an idle chain for months. The warning is repeated
-    each time the free space halves.
+    A node stops signing when its disk is full, so the first warning comes early. At
+    that point, an idle chain could still run for months. The warning is repeated each
+    time the free space halves.
     """
 
     def __init__(
