@@ -15,8 +15,10 @@ if TYPE_CHECKING:
 
 
 def add_trust(parser: argparse.ArgumentParser) -> None:
-    """Add `--trust` and `--continued`, which tell a command which genesis file and
-    which recoveries from a lost quorum to trust when it verifies proofs.
+    """Add the options that tell a command what to trust when it verifies proofs.
+
+    `--trust` names the genesis file. `--continued` gives a hash printed by `chandlery
+    genesis continue`, the command that resumes a chain after validator keys were lost.
     """
     parser.add_argument(
         "--trust",
@@ -36,11 +38,11 @@ def add_trust(parser: argparse.ArgumentParser) -> None:
 
 
 def trusted(arguments: argparse.Namespace) -> "Genesis":
-    """Load the genesis file named by `--trust`.
+    """Load the genesis file named by `--trust`, and attach the `--continued` hashes.
 
-    The result also holds the hashes given with `--continued`. Each hash identifies a
-    trusted record with which the chain resumed after losing its quorum. Raises
-    CommandError, GenesisError or Unreadable.
+    Each hash identifies a record from `chandlery genesis continue`. Such a record
+    replaces the validator set after too many keys were lost. Raises CommandError,
+    GenesisError or Unreadable.
     """
     from chandlery.common.documents import read_bytes
     from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis

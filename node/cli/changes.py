@@ -159,9 +159,11 @@ def run_list(arguments: argparse.Namespace) -> int:
 
 
 def _print_releases(status: dict[str, Any], coming: dict[str, Any] | None) -> None:
-    """Print a table of each validator's software release, and whether that release
-    supports the scheduled settings change. If no change is scheduled, the table shows
-    whether the release supports settings changes at all.
+    """Print each validator's software release, and whether the release supports the
+    next scheduled change to the chain's settings.
+
+    If no change is scheduled, show whether the release supports settings changes in
+    general.
     """
     change = Change.of_json(coming or status["settings"])
     behind = left_behind(status, change)
@@ -238,8 +240,8 @@ def _vote(arguments: argparse.Namespace, change: Change, status: dict[str, Any])
         raise CommandError(str(error)) from None
     try:
         return _send(arguments, word, _shown(change.to_json(), status))
-    # The chain may have advanced so far that the vote is too late. If so, report that
-    # instead.
+    # The vote may have been rejected because the voting deadline has just passed. If
+    # so, report the missed deadline instead of the RPC error.
     except RpcAnswerError:
         head = _status(arguments.rpc)["head"]["height"]
         _check_notice(change.height, head, Exit.CHECK_FAILED)
@@ -267,11 +269,11 @@ def _send(arguments: argparse.Namespace, word: int, what: str) -> int:
 
 
 def _check_followers(change: Change, status: dict[str, Any]) -> None:
-    """Check that the validators' software releases support a settings change.
+    """Check that the validators' software supports a change to the chain's settings.
 
-    Raises CommandError if too few validators for a quorum support the change, or if the
-    change is a hard fork that any validator does not support. Otherwise, only print a
-    warning about validators that would stop.
+    A hard fork needs the support of all validators, and any other change needs a
+    quorum. Raises CommandError if there is too little support. Otherwise, print a
+    warning about any validators that would stop.
     """
     behind = left_behind(status, change)
     if not behind:
@@ -288,8 +290,10 @@ def _check_followers(change: Change, status: dict[str, Any]) -> None:
 
 
 def _check_machine(node: Path, change: Change, status: dict[str, Any]) -> None:
-    """Raise CommandError if the new settings raise the load on this machine so much
-    that it could not execute a full block within a consensus round.
+    """Raise CommandError if this machine is too slow for the proposed chain settings.
+
+    The speed is checked only if the proposal raises the ratio of block gas limit to
+    round timeout.
     """
     now = status["settings"]
     if (
@@ -308,11 +312,11 @@ def _check_machine(node: Path, change: Change, status: dict[str, Any]) -> None:
 
 
 def machine_problem(change: Change, factor: int, speed: "Calibration") -> str:
-    """Return an error message if this machine is too slow for the new settings, or ""
-    if it is fast enough.
+    """Return an error message if this machine is too slow for the new chain settings,
+    or "" if it is fast enough.
 
-    The machine must execute a full block in half of the longest consensus round. That
-    round lasts `factor` times the round timeout.
+    The machine must execute a full block in half of the longest consensus round. The
+    longest round is the round timeout multiplied by the argument `factor`.
     """
     most_s = change.round_timeout_ms * factor / 2_000
     needed_s = change.gas_limit / speed.gas_per_s

@@ -399,7 +399,8 @@ def read_mnemonic(text: str | None) -> str | None:
 
         known = Mnemonic(Language.ENGLISH).wordlist
         strange = [at for at, word in enumerate(words, 1) if word not in known]
-        # If over a quarter of the words are unknown, assume a non-English mnemonic.
+        # Report an unknown word only if at least three quarters of the words are in the
+        # English word list. Otherwise the mnemonic is probably in another language.
         if strange and len(strange) <= len(words) // 4:
             raise CommandError(
                 f"--mnemonic: word {strange[0]} is not in the English BIP-39 word list"

@@ -166,10 +166,11 @@ def _stage(
 
 
 def _is_started(network: Path, directory: Path) -> bool:
-    """Return whether the node's directory is inside the local network `network`.
+    """Return whether the node belongs to the local network in the directory `network`.
 
-    Such a node is run by the network's supervisor process, not by this command. If the
-    supervisor is running, ask it to start the node now.
+    The network's supervisor process runs all of the network's nodes, so `chandlery
+    join` must not run this node itself. If the supervisor is running, ask the
+    supervisor to start the node now.
     """
     from chandlery.node.networks.repair import start_in
 
@@ -226,9 +227,10 @@ def _endpoint(peers: "list[Founder]") -> str:
 
 
 def _genesis(source: str) -> "tuple[Genesis, dict[str, Any] | None]":
-    """Load the genesis from a file or from a node's URL, and return it with the address
-    and deployment block of the shop contract. The shop is None for a file, and for a
-    node that serves no shop.
+    """Load the genesis from a file or from a node's URL, and return (genesis, shop).
+
+    `shop` holds the shop contract's address and deployment block. It is None if the
+    source is a file, or if the node serves no shop.
     """
     from chandlery.common.documents import read_bytes
     from chandlery.node.chain.genesis import MAX_FILE_BYTES, parse_genesis
@@ -272,9 +274,9 @@ def _download(url: str, most: int) -> bytes:
 def _confirm(genesis: "Genesis", given: str | None, is_file: bool) -> None:
     """Check that the genesis is the one that the user expects. Raises CommandError.
 
-    If the user passed a hash (`given`), the genesis hash must match it. Otherwise the
-    user must confirm the hash of a downloaded genesis, because the remote node could
-    have served the genesis of another chain.
+    The argument `given` is the expected genesis hash, if the user supplied one. Without
+    it, the user is asked to confirm the hash of a downloaded genesis. The remote node
+    could have served the genesis of another chain.
     """
     digest = "0x" + genesis.digest.hex()
     if given is not None:

@@ -40,8 +40,8 @@ GROUPS = {
     "simulation": ("simulate", "replay"),
 }
 COMPILED_COMMANDS = ("start", "simulate")
-"""The commands that load the mypyc-compiled build of the node. They do so only when run
-from the command line, not when another program calls `main`.
+"""The commands that use the mypyc-compiled build of the node. The compiled build is
+loaded only if the command is run from the command line, not if a program calls `main`.
 """
 OTHER_GROUP = "commands from other packages"
 

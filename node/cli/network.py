@@ -262,8 +262,8 @@ def run_up(arguments: argparse.Namespace) -> int:
         for section in ("rpc", "p2p"):
             if getattr(arguments, f"{section}_port") == 0:
                 take_free_ports(directory, section)
-        # Move metrics ports that are in use. Errors can be ignored here, because
-        # starting the nodes reports them.
+        # If a node's metrics port is in use, give the node a free port. Ignore errors
+        # here, because they are reported again when the nodes start.
         with suppress(NetworkError, ConfigError):
             take_free_ports(directory, "metrics")
     places = read_network(directory)

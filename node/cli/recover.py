@@ -146,16 +146,16 @@ def _check_quorum_remains(
 ) -> None:
     """Raise CommandError if recovering this validator would leave no quorum.
 
-    A recovered validator does not sign the next block, or any block up to the height
-    `above` if that is given. The other validators must be able to finalize those blocks
-    without it.
+    After recovery, the validator does not sign up to the block height `above`. By
+    default, that is the height of the next block. The other validators must be able to
+    finalize those blocks on their own.
     """
     from chandlery.node.chain.validators import faulty_max
 
     height, members = _head(directory, genesis)
     if faulty_max(len(members)) == 0:
-        # Every block needs this validator's signature, so no other node can be more
-        # than one block ahead of it.
+        # Every block needs this validator's signature. Another node can therefore have
+        # at most one block more than this validator has.
         if above is None or above > height + (len(members) > 1):
             raise CommandError(
                 f"every block needs this validator ({len(members)} in all), so it "
@@ -180,9 +180,10 @@ def _check_quorum_remains(
 def _check_not_behind(directory: Path, genesis: "Genesis", signed: int) -> None:
     """Raise CommandError if this validator was restored from a backup that is too old.
 
-    The validator has already signed up to the height `signed`, and must not sign at
-    those heights again. If its blocks end earlier and every block needs its signature,
-    the chain would stall.
+    The argument `signed` is the highest block height at which the validator has signed.
+    The validator must not sign up to that height again. If the backup lacks those
+    blocks, the validator cannot help to rebuild them. A chain that needs every
+    validator would then stall.
     """
     from chandlery.node.chain.validators import faulty_max
     from chandlery.node.storage.directory import DISTRUSTED_LOG
@@ -222,10 +223,11 @@ def _head(directory: Path, genesis: "Genesis") -> "tuple[int, Sequence[Address]]
 def _others_without_a_log(
     directory: Path, genesis: "Genesis", members: "Sequence[Address]", height: int
 ) -> list[Path]:
-    """Return the directories of the other local validators that cannot sign at
-    `height`, for example because they also lost their safety logs.
+    """Return the directories of other validators that cannot sign at `height`.
 
-    Only siblings of `directory` are checked, not validators on other machines.
+    For example, a validator cannot sign if it has lost its log of signed messages. Only
+    sibling directories of `directory` are checked; validators on other machines are
+    not.
     """
     from chandlery.node.storage.keystore import node_address
     from chandlery.node.storage.safety_log import SafetyLogCorrupt, scan, state_of

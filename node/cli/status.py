@@ -239,8 +239,10 @@ def _examine(directory: Path) -> tuple[list[str], list[str]]:
 
 
 def _running_nodes_advice(directory: Path) -> str:
-    """Return advice on how to find out which nodes are running. If `directory` holds
-    only one node, the advice assumes that other operators run the remaining nodes.
+    """Return advice on how to investigate validators that are not running.
+
+    For a local network, the advice names a command that lists its nodes. For a single
+    node, the advice refers the user to the other validators' operators.
     """
     if is_node(directory):
         return "their operators can find the cause with `chandlery doctor`"

@@ -68,8 +68,10 @@ class Ballots:
         return [member for member in members if self._has_voted(member, data)]
 
     def _has_voted(self, member: str, data: str) -> bool:
-        """Return whether a validator has voted. The contract has no list of voters, so
-        this simulates the vote and checks whether it is rejected as a duplicate.
+        """Return whether a validator has already voted.
+
+        The contract has no list of voters. This method therefore simulates the vote,
+        and checks whether the contract rejects it as a duplicate.
         """
         try:
             self._call(data, member)
@@ -121,7 +123,9 @@ def send(
         "data": "0x" + data.hex(),
         "value": hex(wei),
     }
-    call(url, "eth_call", asked, "latest")  # Dry run: raises the revert reason, if any.
+    # Simulate the transaction first. If it would revert, this call raises an error with
+    # the reason.
+    call(url, "eth_call", asked, "latest")
     tip = int(call(url, "eth_maxPriorityFeePerGas"), 16)
     transaction = {
         **asked,
@@ -151,8 +155,8 @@ def _wait(url: str, transaction: str, asked: dict[str, Any]) -> dict[str, Any]:
             Exit.CHECK_FAILED,
         ) from None
     if receipt["status"] != "0x1":
-        # Repeat the transaction as a call, which raises an error with the revert
-        # reason, if any.
+        # The transaction reverted, but a receipt holds no revert reason. Repeat the
+        # transaction with `eth_call`, so that the node reports the reason as an error.
         call(url, "eth_call", asked, "latest")
         raise CommandError(
             "the contract rejected the vote, because another vote came first in the "
@@ -277,8 +281,11 @@ def _candidate(
     status: dict[str, Any],
     peer: dict[str, Any] | None,
 ) -> dict[str, Any]:
-    """Describe a proposed validator: who has voted for it, and whether its node is
-    connected and in sync according to the node that we queried.
+    """Describe a candidate for the validator set.
+
+    The description lists the validators that voted for the candidate. It also says
+    whether the candidate is connected to the queried node, and by how many blocks the
+    candidate lags.
     """
     is_asked = address == status["node"]
     height = status["head"]["height"] if is_asked else peer and peer["height"]
@@ -308,10 +315,10 @@ def _print_candidate(row: dict[str, Any], needed: int) -> None:
 
 
 def run_accept(arguments: argparse.Namespace) -> int:
-    """Wait until the candidate's node is ready to sign, and then send the transaction
-    that makes it a validator.
+    """Make a candidate a validator by sending its `accept()` transaction.
 
-    A new validator that cannot sign could leave the chain without a quorum.
+    The command first waits until the candidate's node is ready to sign. A new validator
+    that cannot sign could leave the chain without a quorum.
     """
     arguments.signature, arguments.address = "accept()", None
     deadline = time.monotonic() + READY_TIMEOUT_S
@@ -332,10 +339,10 @@ def run_accept(arguments: argparse.Namespace) -> int:
 
 
 def _warn_if_closed(arguments: argparse.Namespace) -> None:
-    """Warn if other nodes seem unable to reach this node's peer-to-peer port.
+    """Warn if this node's peer-to-peer port seems unreachable from other machines.
 
-    The check can be wrong, so it only warns: the node dials its own public address,
-    which some routers do not allow.
+    As a test, this command connects to the node's public address. Some routers block
+    such connections from inside their own network, so a failed test is only a warning.
     """
     try:
         own = _own_status(arguments)
@@ -429,8 +436,8 @@ def run_vote(arguments: argparse.Namespace) -> int:
 
 
 def _retract_own_vote(arguments: argparse.Namespace, candidate: str) -> None:
-    """Retract this validator's vote for a candidate, because the contract drops only
-    candidates that have no votes.
+    """Retract this validator's vote for a candidate. The contract can drop a candidate
+    only after all votes for the candidate are retracted.
 
     Raises CommandError if other validators still vote for the candidate.
     """
@@ -450,8 +457,8 @@ def _retract_own_vote(arguments: argparse.Namespace, candidate: str) -> None:
 
 
 def _fund_candidate(arguments: argparse.Namespace, candidate: str) -> None:
-    """Send ether from the proposing validator to the candidate, so that the candidate
-    can pay the fees for accepting its election and for later votes.
+    """Send ether from the proposing validator to the candidate. The candidate needs the
+    ether to pay transaction fees when it accepts its election and when it votes later.
     """
     price = int(call(arguments.rpc, "eth_gasPrice"), 16)
     wei = ENDOWED_VOTES * GAS * price
