@@ -56,8 +56,8 @@ OWN_FILES = {
     *("safety.log", "returning", "blocks", "state", "logs", "pool.journal"),
     *("known_nodes", "VERSION", "LOCK", "HALTED", "lost+found"),
 }
-"""Names of the files that a node creates. A new node's directory may already contain
-them, because a damaged node may have left them behind.
+"""The names of the files that a node creates. A directory counts as free for a new node
+even if it contains these files, because they may be leftovers from a damaged node.
 """
 EVERYWHERE = "0.0.0.0"
 NOT_THERE = ("0.0.0.0", "::", "*")
@@ -253,9 +253,11 @@ def settle(
 ) -> None:
     """Write the network's genesis and peers into a node's directory.
 
-    The call can be repeated. It may even pass another genesis, as long as the node has
-    no blocks. Set `is_returning` if the node's key has signed blocks before, but the
-    log of those signatures is lost. Raises NetworkError.
+    This function may be called again. While the node has no blocks, a later call may
+    even pass a different genesis.
+
+    Set `is_returning` if the node reuses a validator key whose log of signed messages
+    is lost. Raises NetworkError.
     """
     own = node_address(directory)
     _remove_former_stores(directory, genesis)
@@ -335,13 +337,13 @@ def continue_without(directory: Path, lost: Sequence[Address]) -> Continuation:
     """Let the remaining validators resume a chain that has lost too many keys for a
     quorum.
 
-    This adds a continuation record, which names the new validator set, to the node's
-    genesis file. It also allows the node to sign the next block, even if the node
-    already voted at that height with the old validator set. Raises NetworkError.
+    This function adds a continuation record to the node's genesis file. The record
+    names the new validator set (see `node.chain.validators`). The node may then sign
+    the next block, even if it already voted at that height with the old validator set.
 
-    Nodes with the same head block and the same `lost` validators produce the same
-    record (see `node.chain.validators`). Until a new block is added, the call can be
-    repeated with a different `lost` list.
+    All nodes produce the same record if they have the same head block and the same
+    `lost` list. Until a new block is added, the function may be called again with a
+    different list. Raises NetworkError.
     """
     genesis = load_genesis(directory)
     opened = StateDirectory.open(directory)

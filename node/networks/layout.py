@@ -90,8 +90,9 @@ class NodePlace:
     rpc_url: str
     p2p_address: str
     fault: str = ""
-    """The error message if the node's settings or key file cannot be read, else "".
-    After such an error, the other fields come from the network's descriptor.json.
+    """An error message if the node's settings or key file cannot be read, else "". If
+    there is an error, this object's other fields are taken from the network's
+    descriptor.json.
     """
 
 
@@ -183,9 +184,9 @@ def _ports(first: int, count: int) -> list[int]:
 def metrics_ports(rpc_ports: Sequence[int], are_fixed: bool) -> list[int]:
     """Return a metrics port for each JSON-RPC port.
 
-    Normally the metrics port is the JSON-RPC port plus `METRICS_ABOVE`, so that a
-    Prometheus configuration can predict it. Arbitrary free ports are used instead if
-    `are_fixed` is false or if any of the normal ports is unavailable.
+    If `are_fixed` is true, each metrics port is the JSON-RPC port plus `METRICS_ABOVE`.
+    Such predictable ports suit a Prometheus configuration. If `are_fixed` is false, or
+    if one of those ports is unavailable, arbitrary free ports are returned.
     """
     host, wanted = MetricsConfig().host, [port + METRICS_ABOVE for port in rpc_ports]
     if not are_fixed or any(p > MAX_PORT or is_taken(host, p) for p in wanted):

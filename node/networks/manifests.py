@@ -287,11 +287,11 @@ def _interpolated(path: Path) -> str:
 
 
 def _certificate_folders(directory: Path, config: NodeConfig) -> list[Path]:
-    """Return the folders outside the node's directory that hold its TLS certificate or
-    key.
+    """Return the folders that hold the node's TLS certificate and key, except those
+    inside the node's directory.
 
-    Let's Encrypt provides these files as symlinks, so the result includes the folders
-    of both the links and their targets.
+    Let's Encrypt provides these files as symlinks. The result therefore includes the
+    folders of both the links and their targets.
     """
     named = filter(None, (config.public.certificate, config.public.key))
     files = [directory / name for name in named]

@@ -95,8 +95,10 @@ def _settings(node: Path) -> NodeConfig | None:
 
 
 def _settings_like(other: NodeConfig, own: NodePlace) -> str:
-    """Return the text of a node.toml for the node `own`. It has that node's ports and
-    peers, and copies the remaining settings from the configuration `other`.
+    """Rebuild the text of a node's lost node.toml.
+
+    The argument `own` supplies the node's ports. The peers and the remaining settings
+    are derived from `other`, the configuration of another node in the network.
     """
     place = place_of(other.p2p.host, other.p2p.port)
     there = f"0x{node_address(other.directory).hex()}@{place}"
@@ -128,11 +130,13 @@ class NodeAddresses:
 
 
 def place_in(network: Path, directory: Path) -> NodeAddresses | None:
-    """Return the peers and ports for a node in `directory` that joins the local network
-    `network`, or None if `network` contains no nodes.
+    """Return the peers and ports for a node that joins a local network.
 
-    A node that replaces a lost node gets the lost node's ports, because the other nodes
-    are configured to dial them.
+    `network` is the network's directory, and `directory` is the new node's directory.
+    Return None if the network has no nodes.
+
+    If the new node replaces a lost node, it gets the lost node's ports. The other nodes
+    are already configured to dial those ports.
     """
     if not network.is_dir() or not any(map(_is_node, network.iterdir())):
         return None

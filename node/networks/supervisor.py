@@ -220,8 +220,10 @@ def is_running(directory: Path) -> bool:
 
 
 def _raise_if_a_port_is_taken(directory: Path, places: Sequence[NodePlace]) -> None:
-    """Raise NetworkError if a node's JSON-RPC port is already in use. Without this
-    check, responses from the program on that port could be mistaken for the node's.
+    """Raise NetworkError if a node's JSON-RPC port is already in use.
+
+    Without this check, another program could answer on that port, and the node would
+    wrongly appear to have started.
     """
     for place in places:
         host, _, port = place.rpc_url.removeprefix("http://").rpartition(":")
@@ -256,8 +258,8 @@ def _wait_until_answering(
 
 
 def _refusals(directory: Path, waiting: Sequence[NodePlace]) -> dict[str, str]:
-    """Return the logged error of each node in `waiting` that exited during startup, by
-    node name.
+    """Return the logged error message of each node that exited during startup, by node
+    name. Only the nodes in `waiting` are checked.
     """
     try:
         rows = call_control(directory / CONTROL_SOCKET, "list")["components"]
