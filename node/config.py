@@ -467,8 +467,8 @@ def _checked(key: str, value: Any, source: str) -> Any:
     expected = type(_default(key))
     if isinstance(value, list):
         value = tuple(value)
-    # Keep secret values out of error messages. An RPC token of only digits, written
-    # without quotes, would otherwise be printed in the type error.
+    # Keep secret values out of error messages. For example, an unquoted RPC token of
+    # only digits is parsed as a number, and the type error would print the token.
     got = "another type" if key in SECRETS else repr(value)
     if type(value) is not expected:
         wanted = "a list" if expected is tuple else expected.__name__
