@@ -267,9 +267,9 @@ def _owner(arguments: argparse.Namespace) -> Any:
 def _network(arguments: argparse.Namespace) -> Path | None:
     """Return the directory of the local network on which the shop is deployed, or None.
 
-    Without --demo-key, this is the value of --network. With --demo-key, it is the
-    directory that contains that file, unless the JSON-RPC endpoint serves a different
-    chain.
+    Normally the directory is given by --network. If --demo-key names a key file, the
+    key file's directory is used instead. In that case, the result is None if the
+    JSON-RPC endpoint serves a different chain.
     """
     from chandlery.shop_contract.jsonrpc import JsonRpc
 

@@ -199,8 +199,10 @@ class Sender:
 
 
 def _network_facts(network: Path) -> dict[str, Any]:
-    """Return the network details that the storefront needs: the genesis hash, against
-    which it verifies proofs, and the list of nodes that it can query.
+    """Return the network's genesis hash and list of nodes, for the storefront.
+
+    The storefront queries these nodes, and verifies their proofs against the genesis
+    hash.
     """
     try:
         descriptor = read_json(network / "descriptor.json")
@@ -225,10 +227,10 @@ def _network_facts(network: Path) -> dict[str, Any]:
 def leave_notes(
     network: Path, deployment: Deployment, facts: Mapping[str, Any] | None = None
 ) -> None:
-    """Write `shop.json`, which tells the storefront the shop's address, to a local
-    network's directory and to each node directory.
+    """Write the file `shop.json`, which gives the storefront the contract's address.
 
-    `facts` holds extra details for the storefront, as in `PAGE_FACTS`.
+    One copy goes into the local network's directory, and one into each node's
+    directory. `facts` holds extra details to display, such as a contact address.
     """
     note: dict[str, Any] = {
         "address": deployment.address.lower(),

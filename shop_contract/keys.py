@@ -158,9 +158,10 @@ def unseal(envelope: bytes, key: ec.EllipticCurvePrivateKey, context: bytes) -> 
 
 
 def point_to(url: str, envelope: bytes) -> bytes:
-    """Return a pointer to the encrypted delivery address `envelope`, which is stored
-    off-chain at `url`. The pointer holds the URL and a hash, and goes into the order in
-    place of the address.
+    """Return a pointer to an encrypted delivery address that is stored off-chain.
+
+    The pointer consists of `url` and the hash of the encrypted address (`envelope`). An
+    order can carry the pointer instead of the encrypted address.
     """
     pointer = _POINTER + hashlib.sha256(envelope).digest() + url.encode()
     if len(pointer) > MAX_DELIVERY_BYTES:

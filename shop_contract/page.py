@@ -38,10 +38,11 @@ PROBE = b'{"jsonrpc":"2.0","id":1,"method":"eth_chainId","params":[]}'
 def write_page(
     endpoint: str, shop: dict[str, Any], nodes: list[str], out: Path
 ) -> list[str]:
-    """Write the page, and return the lines to print. Raises ShopError.
+    """Write the storefront to one HTML file, and return the lines to print.
 
-    `nodes` are the URLs that the page will query. They default to `endpoint` and the
-    nodes that the shop and the chain announce.
+    `nodes` lists the JSON-RPC URLs that the storefront will query. If the list is
+    empty, the storefront uses `endpoint`, the URLs in the shop's settings, and the URLs
+    announced by the chain's nodes. Raises ShopError.
     """
     rpc = JsonRpc(endpoint)
     found = nodes or [endpoint, *_named(shop), *_published(rpc)]

@@ -25,8 +25,9 @@ from chandlery.shop_contract.jsonrpc import (
 FORMAT = "chandlery order receipt 1"
 MAX_CONFIG_BYTES = 64 * 1024
 BLOCKS_PER_QUERY = 1_000
-"""Number of blocks covered by the first `eth_getLogs` query. The next query covers all
-older blocks. If the node rejects such a wide range, every query uses this size.
+"""Number of recent blocks that the first `eth_getLogs` query searches for an order's
+events. A second query searches all older blocks. If the node rejects that wide query,
+the older blocks are searched in ranges of this size.
 """
 
 

@@ -34,8 +34,9 @@ EVERYBODY = ("owner", "moulder", "courier", *PEOPLE)
 SOLD = ("0/0/0", "0/1/1", "1/0/0")
 ODD = ("1/1/1", "2/0/0", "0/0/2", "0/300/0", "65536/0/0")
 QUANTITIES = (*("1", "2", "3") * 8, "7", "0", "1000", "1001", str(2**256 - 1))
-# A random one of these offsets is added to each correct price or payment. Most are 0,
-# so that only a few amounts are off by one.
+# Offsets for generating slightly wrong amounts. One offset is picked at random and
+# added to each correct price or payment. Most offsets are 0, so most amounts stay
+# correct.
 NEARLY = (*(0,) * 8, 1, -1)
 LENGTHS = (*(64,) * 12, 0, 0, 1, 512, 513)
 FORWARD = (Action.MOULD, Action.SHIP, Action.DELIVER, Action.RELEASE)
@@ -227,8 +228,8 @@ class _Maker:
         """Return an (action, account) pair for each account that may perform `action`
         on the order now.
 
-        Pairs for actions that move the order towards delivery are repeated three times,
-        so that a random choice favours them.
+        If the action moves the order towards delivery, each pair appears three times.
+        The caller picks a pair at random, so these actions become more likely.
         """
         order = self._model.shop.order(int(self._run.handle(name)))
         now_s = self._model.now_s()
@@ -247,9 +248,11 @@ class _Maker:
         return {"op": action.value, "by": by, "order": self._any_order()}
 
     def _wait(self) -> Step:
-        """Generate a step that advances the clock to a time limit of some order, or to
-        one second after it. The limit is either the order's deadline, or the end of the
-        buyer's period for claiming a refund.
+        """Generate a test step that advances the clock to one of an order's time
+        limits, or to one second after that limit.
+
+        The two limits are the order's deadline and the end of the period for claiming a
+        refund.
         """
         now_s = self._model.now_s()
         waiting = [o for o in map(self._order, self._names) if o.deadline_s]

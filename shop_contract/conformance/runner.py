@@ -111,8 +111,9 @@ def whole(value: object) -> int:
 
 
 def reference_bytes(name: str) -> bytes:
-    """Convert an order's name in a test vector to its reference (the buyer-chosen order
-    id). A name of the form "0x..." is decoded as hex, and any other name is hashed.
+    """Convert an order's name in a test vector to the order's idempotency key.
+
+    A name of the form "0x..." is decoded as hex. Any other name is hashed.
     """
     if name.startswith("0x"):
         return bytes.fromhex(name[2:])
@@ -290,10 +291,11 @@ class Run:
         return operations[step["op"]]()
 
     def observe(self, name: str, key: str) -> object:
-        """Read the value `name` (such as "status" or "stock") from the shop, for
-        comparison with a step's expectations in its `then` field.
+        """Read one value from the shop, so that it can be compared with a test step's
+        expected value.
 
-        `key` selects the order, design or account. It is empty for shop-wide values.
+        `name` is the kind of value, such as "status" or "stock". `key` selects the
+        order, design or account, and is empty for shop-wide values.
         """
         shop = self.shop
         observations: dict[str, Callable[[], object]] = {

@@ -422,9 +422,9 @@ def place(
 class Premises:
     """The shop state that `purchase` needs to check a batch of order requests.
 
-    `shelf` maps each requested design to its price and stock, or to None if the design
-    is unknown. `taken` holds the requests' idempotency keys that this buyer has already
-    used for earlier orders.
+    The field `shelf` maps each requested design to its price and stock, or to None for
+    an unknown design. The field `taken` holds the batch's duplicate idempotency keys:
+    this buyer has already used them in earlier orders.
     """
 
     catalogue_version: int
