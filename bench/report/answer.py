@@ -191,8 +191,9 @@ def plain_name(target: TargetResult) -> str:
     """
     if target.descriptor is not None:
         return plain_name_of(target.descriptor.as_json(), target.name)
-    # There is no descriptor if the deployment never started, or if its results were
-    # published without one. Infer the number of validators from its name.
+    # The deployment's descriptor is missing, so infer the number of validators from the
+    # deployment's name. This case occurs if the deployment never started, or if its
+    # results were published without the descriptor.
     found = re.match(r"validators-(\d{1,3})\b", target.name)
     parts = [{"role": "validator"}] * int(found[1] if found else 0)
     described = {"world": "chain", "components": parts} if parts else {}

@@ -52,7 +52,7 @@ THROUGHPUT_SVG, FAILURE_SVG = "throughput.svg", "failure.svg"
 
 
 def colours_of(result: RunResult) -> dict[str, str]:
-    """Return the colour of each target that has results."""
+    """Return the chart colour of each deployment that has results."""
     return {
         target.name: PALETTE[position % len(PALETTE)]
         for position, target in enumerate(result.targets)
@@ -123,8 +123,8 @@ def knee_chart(result: RunResult) -> Chart | None:
 
 
 def _medians(probes: Sequence[ProbeResult]) -> tuple[float, float | None, float | None]:
-    """Return the throughput, p50 latency and tail latency at one request rate, each as
-    the median of the repeated measurements `probes`.
+    """Return the median throughput, p50 latency and tail latency of repeated
+    measurements at one request rate.
     """
     p50 = [probe.order_p50_ms for probe in probes if probe.order_p50_ms]
     tail = [probe.order_quantile_ms for probe in probes if probe.order_quantile_ms]

@@ -89,8 +89,8 @@ def _byzantine(target: TargetResult) -> str | None:
 
 
 def latency_limits(result: RunResult) -> list[float]:
-    """Return the latency limits, in ms, for which the maximum throughput is reported.
-    The last one is the SLO's limit.
+    """Return the latency limits in ms. The report shows the maximum throughput within
+    each limit. The last limit is the scenario's latency SLO.
     """
     slo_ms = result.scenario.objective.order_latency_ms
     return [FAST_MS, slo_ms] if slo_ms > FAST_MS else [slo_ms]
@@ -146,9 +146,10 @@ def _throughput(result: RunResult) -> list[Row]:
 
 
 def _sweep_latency(result: RunResult) -> list[Row]:
-    """Return table rows with the order latency at the starting rate of the throughput
-    sweep. They are a fallback, used only if the fixed-rate trials yielded no p99
-    latency.
+    """Return fallback table rows for order latency.
+
+    The rows are needed only if the fixed-rate trials yielded no p99 latency. The values
+    come from the search for the maximum throughput, at its first request rate.
     """
     knee, first = result.scenario.knee, result.load_names[0]
     p99 = BY_NAME["order_latency_ms_p99"]
@@ -234,9 +235,9 @@ def _steady_state(result: RunResult) -> list[Row]:
 
 
 KEPT_UP_SHARE = 0.95
-"""A deployment counts as keeping up with the load if it completes at least this
-fraction of the orders offered during the fault-free measurement period. The value is
-below 1 because some orders are still in progress when the period ends.
+"""A deployment keeps up with the load if it completes at least this fraction of the
+offered orders. The fraction is below 1 because some orders are still in progress when
+the measurement ends.
 """
 
 

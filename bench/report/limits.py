@@ -97,8 +97,10 @@ def _machines(result: RunResult) -> str:
 
 
 def size_caveat(result: RunResult) -> str:
-    """Return a caveat on the precision of the results, given the number of trials and
-    the step size of the throughput sweep. Return "" if neither limits the precision.
+    """Return a caveat about the precision of the results, or "" if there is none.
+
+    Two things can limit the precision: too few trials, and the step size of the search
+    for the maximum throughput.
     """
     first = (result.shared_loads or result.load_names)[0]
     fewest = min((len(target.at(first)) for target in result.measured), default=0)
@@ -141,8 +143,8 @@ def running_elsewhere(manifest: dict[str, Any]) -> list[str]:
 
 
 def remote_generators(manifest: dict[str, Any]) -> dict[str, Any] | None:
-    """Return the run manifest's entry on the load generators if they ran on other
-    machines, else None.
+    """Return the run manifest's description of the remote load generators. Return None
+    if the load was generated on the local machine.
     """
     pool: dict[str, Any] | None = manifest.get("generators")
     return pool if pool is not None and pool["where"] == ELSEWHERE else None
@@ -171,8 +173,10 @@ def _left_out(result: RunResult) -> Iterator[str]:
 
 
 def remarks(result: RunResult) -> list[str]:
-    """Return caveats on other programs that competed for the CPU, and on the CPU cost
-    of catalogue reads and of client-side verification.
+    """Return the report's caveats about CPU use.
+
+    The caveats cover competition from other programs, the cost of catalogue reads, and
+    the cost of client-side verification.
     """
     lines, reads = [], []
     for target in result.measured:
@@ -311,8 +315,8 @@ def scheduling_sentence(result: RunResult) -> str:
 
 
 def calibration_sentence(result: RunResult) -> str:
-    """Describe the highest request rate that the load generator can produce, and what
-    fraction of that rate the busiest trial needed.
+    """Return a sentence about the load generator's maximum request rate. The sentence
+    also says how close the busiest trial came to that maximum.
     """
     found = result.manifest.get("calibration")
     if found is None:

@@ -191,18 +191,18 @@ def _badges(result: RunResult) -> str:
 
 
 def publish(result: RunResult, folder: Path) -> Path:
-    """Publish a run's results in `folder`: the data files, and a Markdown page and
-    charts generated from those files. Return the page's path.
+    """Publish a benchmark run in `folder`, and return the path of its Markdown page.
 
-    If `result` was itself read from published files, its results are copied rather than
-    recomputed.
+    The data files are written first. The page and its charts are then generated from
+    those files. If the run was already published elsewhere, its results are copied
+    instead of recomputed.
     """
     folder.mkdir(parents=True, exist_ok=True)
     had_page = is_published(folder)
     if folder.resolve() != result.folder.resolve():
         for name in (MANIFEST, "scenario.toml", FIGURES, RESULTS, COST_FILE):
-            # Delete the previously published file first. If this run has no such file,
-            # the old one would be mistaken for part of this run.
+            # Delete the file that an earlier publication left here. The new run may not
+            # overwrite it, and the old file would then look like part of the new run.
             if had_page:
                 (folder / name).unlink(missing_ok=True)
             if (result.folder / name).is_file():

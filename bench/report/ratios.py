@@ -20,9 +20,7 @@ FINDINGS = {finding: finding.value for finding in Finding} | {
     Finding.UNDISTINGUISHED: "not significant",
     Finding.TOO_FEW_TRIALS: "too few trials",
 }
-"""The report's wording for each outcome of a statistical comparison. `figures.json`
-uses the values of the `Finding` enum instead.
-"""
+"""The text that the report shows for each outcome of a statistical comparison."""
 
 
 @dataclass(frozen=True, slots=True)

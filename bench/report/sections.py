@@ -67,12 +67,12 @@ QUESTION = (
     "an order, and it gives that only if its validators have independent operators."
 )
 OWN = "load generator: "
-# The key under which `Descriptor.software` states how many CPU cores a deployment may
-# use.
+# A key of the dictionary `Descriptor.software`. Its value is the number of CPU cores
+# that a deployment may use.
 CORES = "cores"
 FEWER = {"single": "1", "database": "1 each for web and database"}
-"""The CPU cores available to the smallest deployments. Used for runs whose deployment
-descriptors do not record the number.
+"""The number of CPU cores available to each of the smallest deployments. The report
+uses these values if a run did not record its core counts.
 """
 
 
@@ -449,9 +449,10 @@ def _orders(result: RunResult) -> Section:
 
 
 def _check_table(result: RunResult) -> Table:
-    """Return a table of the correctness checks and their results. The details of a
-    check come from the last trial in which it failed, or from the last trial if it
-    never failed.
+    """Return a table of the correctness checks and their results.
+
+    Each row shows details from the last trial that failed the check. If no trial failed
+    it, the details come from the last trial.
     """
     rows: list[Row] = []
     for target in result.measured:

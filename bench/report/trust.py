@@ -23,7 +23,9 @@ UNKNOWN = "unknown"
 
 @dataclass(frozen=True, slots=True)
 class Trust:
-    """One target's trust assumptions, as table cells."""
+    """Table cells that say whom a deployment's users must trust, and which failures the
+    deployment tolerates.
+    """
 
     operators: str
     crash: str
@@ -32,7 +34,7 @@ class Trust:
 
 
 def trust_of(descriptor: Descriptor) -> Trust:
-    """Return the trust assumptions of a target."""
+    """Return whom a deployment's users must trust, and which failures it tolerates."""
     durability = descriptor.durability
     if descriptor.world == "central":
         return Trust("the operator", _crashes_tolerated(descriptor), "0", durability)
@@ -58,7 +60,7 @@ def colluders_needed(validators: int) -> tuple[int, int]:
 
 
 def weakness(descriptor: Descriptor, is_verified: bool) -> str:
-    """Describe the harm that a target's operators can do."""
+    """Describe the harm that dishonest operators of a deployment can do."""
     count = validators_of(descriptor)
     if descriptor.world == "central" or count == 1:
         return "the operator can rewrite or drop any order"
@@ -82,7 +84,7 @@ def _crashes_tolerated(descriptor: Descriptor) -> str:
 
 
 def trust_table(result: RunResult) -> Table:
-    """Return the trust assumptions of every target."""
+    """Return a table of the trust assumptions of every benchmarked deployment."""
     known = [(t.name, trust_of(t.descriptor)) for t in result.targets if t.descriptor]
     header = (
         *("target", "who must be trusted", "failures tolerated"),
