@@ -35,8 +35,10 @@ class Failures:
         return " ".join(self._sentences.values())
 
     def report(self, work: str, error: BaseException) -> None:
-        """Record that the task named `work` failed, and log the error with its
-        traceback. Nothing is logged if the task's previous error had the same message.
+        """Record that a background task failed, and log the error with its traceback.
+
+        The argument `work` is the task's name. If the task fails again with the same
+        message, the error is not logged again.
         """
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
@@ -50,9 +52,10 @@ class Failures:
 
     @contextmanager
     def caught(self, work: str) -> Iterator[None]:
-        """Catch any exception in the `with` block, and record it as a failure of the
-        task named `work`. If the block succeeds, clear that task's earlier error
-        message.
+        """Catch any exception in the `with` block, and record it as a task's failure.
+
+        The argument `work` is the task's name. If the block succeeds, the task's
+        earlier error message is cleared.
         """
         try:
             yield

@@ -62,15 +62,17 @@ NEWEST_BLOCK = {
 
 
 Split = Callable[[Collection[str]], Awaitable[None]]
-"""A function that heals any earlier network partition, and then partitions the named
-components from all the others.
+"""The type of a function that partitions the network. The function isolates the named
+components from all other components, and heals any earlier partition.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """The current leader (primary database or latest block proposer), and the nodes
-    whose chain lags behind the others.
+    """The deployment's current leader, and the nodes that lag behind the others.
+
+    The leader is the primary database or, on a blockchain, the proposer of the latest
+    block.
     """
 
     leader: str | None = None
@@ -89,13 +91,15 @@ class Observer:
         split: Split | None = None,
         failures: Failures | None = None,
     ) -> None:
-        """Create an observer for the deployment that `descriptor` describes.
+        """Create an observer for a running deployment.
 
-        Network partitions need either `cgroups` or `split`. `cgroups` is the folder of
-        the components' cgroups, which can block all of a component's traffic. The
-        function `split` only separates components from each other, so customers can
-        still reach them. `failures` records the errors of actions that fail after `act`
-        has returned.
+        To simulate network partitions, pass either `cgroups` or `split`. `cgroups` is
+        the folder of the components' Linux cgroups; a partition then blocks all of a
+        component's traffic. `split` is a function that blocks only the traffic between
+        components, so customers can still connect.
+
+        Slow actions continue in the background. Their errors are recorded in
+        `failures`.
         """
         self._failures = failures or Failures()
         self._descriptor, self._drawing = descriptor, drawing_of(descriptor)

@@ -42,9 +42,10 @@ CLICKS = ("cut", "join")
 def places_now(
     trial: Path, shoppers: Shoppers, picture: dict[str, Any]
 ) -> list[dict[str, Any]]:
-    """Return each region with its active fault and its order latency. Also update the
-    diagram data `picture` to show the components of partitioned regions as
-    disconnected.
+    """Return each region with its active fault and its order latency.
+
+    This function also modifies `picture`, the data of the deployment's diagram. If a
+    region is partitioned, its components are marked there as disconnected.
     """
     places: list[dict[str, Any]] = read_json(trial / PLACES)
     now: dict[str, Any] = {}
@@ -64,9 +65,9 @@ def _waits(
 ) -> Iterator[dict[str, Any]]:
     """Yield the order latency to display for each region.
 
-    Normally this is the median latency of the region's latest orders. If a pending
-    order has already waited longer than both that median and `NOTICED_S`, its waiting
-    time is shown instead.
+    Normally the value is the median latency of the region's latest orders. A pending
+    order may already have waited longer than that median. Its waiting time is then
+    shown instead, provided that the wait is at least `NOTICED_S` seconds.
     """
     got_s: list[list[float]] = [[] for _ in range(count)]
     for one in shoppers.orders_since(shoppers.now_s - LATELY_S):
@@ -85,8 +86,10 @@ def _waits(
 
 
 def _cut_off(picture: dict[str, Any], places: Sequence[dict[str, Any]]) -> None:
-    """In the diagram data, mark as disconnected the components of partitioned regions
-    and their links to other regions.
+    """Update the deployment's diagram to show the partitioned regions.
+
+    Each component in a partitioned region is marked as disconnected. So is each link
+    between that region and another region.
     """
     at = {part["id"]: place["name"] for place in places for part in place["holds"]}
     dark = {place["name"] for place in places if place["fault"] == CUT}
@@ -111,8 +114,8 @@ def check_click(trial: Path, place: str, action: str) -> None:
 
 
 def _cut_by_hand(trial: Path) -> set[str]:
-    """Return the components and regions that the user has partitioned from the live
-    page and not yet reconnected.
+    """Return the components and regions that are currently disconnected because the
+    user clicked on them in the live page.
     """
     last = {line["part"]: line["action"] for line in read_lines(trial / BY_HAND)}
     return {part for part, action in last.items() if action == "cut"}
@@ -122,8 +125,10 @@ def _cut_by_hand(trial: Path) -> set[str]:
 async def breaking_places(
     trial: Path, injector: Callable[[], FaultInjector], show: Callable[[], None]
 ) -> AsyncIterator[None]:
-    """Partition and reconnect regions as the user requests on the live page, and call
-    `show` after each change. All partitions are healed when the `with` block ends.
+    """Apply the user's requests from the live page to partition or reconnect regions.
+
+    The callback `show` is called after each change. All partitions are healed when the
+    `with` block ends.
     """
     following = asyncio.create_task(_follow(trial, injector, show))
     Failures(trial).watch(following, "Cutting off a site")

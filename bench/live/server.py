@@ -108,20 +108,20 @@ class WatchedTarget:
             )
 
     async def close(self) -> None:
-        """Disconnect from the running target."""
+        """Disconnect from the running deployment."""
         if self._observer is not None:
             await self._observer.close()
             self._observer = None
 
     @property
     def phase(self) -> str:
-        """The target's phase: "waiting", "running" or "done"."""
+        """The state of the latest benchmark trial: "waiting", "running" or "done"."""
         if self._trial is None:
             return "waiting"
         return "done" if (self._trial / WHOLE).exists() else "running"
 
     async def state(self) -> dict[str, Any]:
-        """Return the data that the page shows for this target."""
+        """Return the data that the live page shows for this deployment."""
         await self.refresh()
         shoppers, descriptor = self._shoppers, self._facts.get("descriptor") or {}
         now_s = shoppers.now_s
@@ -161,15 +161,15 @@ class WatchedTarget:
         }
 
     def _failure(self) -> str:
-        """Return the error messages of background tasks, from both this process and the
-        process that generates the load.
+        """Return the error messages of failed background tasks. The messages come from
+        this process and from the load generator's process.
         """
         elsewhere = "" if self._trial is None else failures_in(self._trial)
         return f"{self._failures.shown} {elsewhere}".strip()
 
     def _look_at_places(self, picture: dict[str, Any]) -> None:
-        """Refresh each region's latency and fault, and mark the components of
-        partitioned regions in the diagram data `picture`.
+        """Refresh each region's latency and active fault, and mark partitioned regions
+        in the deployment's diagram.
         """
         if self._trial is not None and (self._trial / PLACES).exists():
             from chandlery.bench.live.places import places_now
@@ -223,7 +223,8 @@ class WatchedTarget:
             line = {"at": time.time(), "part": part, "action": action}
             with (self._trial / BY_HAND).open("ab") as file:
                 file.write(orjson.dumps(line, option=orjson.OPT_APPEND_NEWLINE))
-        # The benchmark's process, not this one, partitions and reconnects regions.
+        # For a region, recording the action is enough. The benchmark's process reads
+        # the record, and then partitions or reconnects the region.
         if not is_place:
             await self._observer.act(part, action)
 
@@ -236,7 +237,7 @@ class WatchedRun:
         self._targets: dict[str, WatchedTarget] = {}
 
     async def state(self) -> dict[str, Any]:
-        """Return the state of every target as one JSON document."""
+        """Return the state of all benchmarked deployments as one JSON document."""
         self._find_targets()
         looks = [target.state() for target in self._targets.values()]
         targets = await asyncio.gather(*looks)
@@ -276,12 +277,12 @@ class WatchedRun:
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """The rate at which simulated customers arrive in `chandlery arena`, in sessions
-    per second.
+    """The arrival rate of simulated customers in `chandlery arena`, in sessions per
+    second.
 
-    The live page writes the rate to a file, and the load generator reads it. The
-    generator schedules sessions at the maximum rate, `most`, and runs only the fraction
-    `share` of them.
+    The live page writes the rate to a file, and the load generator reads that file. The
+    generator always schedules sessions at the maximum rate. It then skips some sessions
+    to get the requested rate.
     """
 
     per_s: float
@@ -289,9 +290,7 @@ class Rate:
 
     @property
     def share(self) -> float:
-        """The fraction of the scheduled sessions that must run to achieve the rate
-        `per_s`.
-        """
+        """The requested session rate as a fraction of the maximum rate."""
         return min(1.0, max(0.0, self.per_s / self.most))
 
     def write(self, folder: Path) -> None:
@@ -405,8 +404,8 @@ async def shown_live(folder: Path, terminal: Terminal) -> AsyncIterator[None]:
     assert process.stdin is not None
     assert process.stdout is not None
     try:
-        # Wait until the server is up. Otherwise the CPU time of its startup would
-        # disturb the measurement.
+        # Wait until the page's server has started. Otherwise its startup would compete
+        # with the benchmark for the CPU.
         line = b""
         with suppress(TimeoutError):
             line = await asyncio.wait_for(process.stdout.readline(), READY_TIMEOUT_S)

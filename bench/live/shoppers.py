@@ -33,17 +33,17 @@ from chandlery.bench.results.folder import (
 )
 
 BUY = "place_order"
-# The load generator may send a request later than scheduled. At most `ON_TIME_S` of
-# that delay is counted as latency. If the delay exceeds `LATE_S` and the request fails,
-# the failure is ignored.
+# Two limits, in seconds, for requests that the load generator sends behind schedule. At
+# most `ON_TIME_S` of the sending delay counts as latency. A failed request is ignored
+# if its sending delay exceeds `LATE_S`.
 ON_TIME_S, LATE_S = 0.01, 0.25
 # Customers are assumed not to notice a wait of fewer seconds than this.
 NOTICED_S = 1.0
 # Minimum seconds without a successful order to count as an outage. A shorter gap may be
 # just one customer switching to another server.
 OUTAGE_S = 3.0
-# A request sent at least this many seconds after a fault is known to have been sent
-# while the fault was in effect.
+# Seconds after which an injected fault is assumed to have taken effect. Only orders
+# sent after this delay can show that the shop works despite the fault.
 CERTAIN_S = 2.0
 RECENT_S = 5.0
 
@@ -119,34 +119,40 @@ class Shoppers:
 
     @property
     def now_s(self) -> float:
-        """Seconds since the load started. While the load runs, this follows the wall
-        clock, so it advances even when no request completes.
+        """Seconds since the load started.
+
+        While the load runs, the value comes from the wall clock. It therefore advances
+        even when no request completes.
         """
         newest = max(self.sold_in.keys() | self.left_in.keys(), default=0)
         return newest if self._began_at is None else time.time() - self._began_at
 
     def counts(self) -> dict[str, int]:
-        """Count the customer sessions that were served (`served`), that have been
-        waiting for over a second (`waiting`), and that gave up (`left`). `came` is the
-        total.
+        """Return the numbers of customer sessions by outcome.
+
+        `served` counts the successful sessions, `waiting` those that have been waiting
+        for over a second, and `left` those that gave up. `came` is the total.
         """
         served, waiting = self._came - self.left, self._waiting
         came = self._came + waiting
         return {"came": came, "served": served, "waiting": waiting, "left": self.left}
 
     def drawn(self, broken_s: float | None = None) -> dict[str, int]:
-        """Return the result of `counts` with two more entries for the diagram.
+        """Return the customer counts for the deployment's diagram.
 
-        `bought` is the number of orders placed. `earlier` is the number of customers
-        who gave up before the fault at `broken_s` or, if that is None, before the last
-        few seconds.
+        The result has the entries of `counts`, and two more. `bought` is the number of
+        orders placed. `earlier` is the number of customers who gave up before the time
+        `broken_s`. If `broken_s` is None, `earlier` counts all who gave up, except in
+        the last few seconds.
         """
         lately = sum(not one.is_served for one in self._told_of(broken_s))
         return {**self.counts(), "bought": self.sold, "earlier": self.left - lately}
 
     def sells_since(self, broken_s: float) -> bool:
-        """Return whether any order succeeded that was sent at least `CERTAIN_S` seconds
-        after the fault at `broken_s`.
+        """Return whether the shop has completed an order since a fault.
+
+        `broken_s` is the time of the fault. An order counts only if it was sent at
+        least `CERTAIN_S` seconds after that time.
         """
         return any(
             one.is_purchase and one.is_served
@@ -182,8 +188,11 @@ class Shoppers:
         return median(waits) if waits else None
 
     def told(self, broken_s: float | None = None) -> str:
-        """Return a sentence about the customers' experience since the failure at
-        `broken_s`, or about the last few seconds if that is None.
+        """Return a sentence that describes what customers have experienced since a
+        fault.
+
+        `broken_s` is the time of the fault. If it is None, the sentence covers the last
+        few seconds.
         """
         if not self._came + self._waiting:
             return "Nobody has come yet."
@@ -231,13 +240,14 @@ class Shoppers:
         if self._buying_since_ns is not None:
             asked_s = self._buying_since_ns / NS_PER_S
             tries.insert(0, Answer(asked_s, self.now_s, False, True))
-        # `tries` is sorted newest first. For each order, compute the earliest start
-        # time among that order and all orders that ended after it.
+        # The orders in `tries` are sorted by end time, newest first. Compute the
+        # running minimum of their start times.
         first_s = accumulate((one.asked_s for one in tries), min)
         longest_s = lasting_s = 0.0
         begun_s = last_s = since_s
         for one, asked_s in reversed([*zip(tries, first_s, strict=True)]):
-            # No order was pending for a while, so any outage starts anew.
+            # Time without any pending order does not count as an outage. After such a
+            # gap, measure from the start of the next order.
             if asked_s > last_s:
                 begun_s = asked_s
             lasting_s, last_s = one.ended_s - begun_s, one.ended_s

@@ -24,14 +24,18 @@ Address = tuple[str, int]
 Link = tuple[str, str]
 
 NETLINK_SOCK_DIAG, BY_FAMILY = 4, 20
-ASKED, DUMPED = 1, 0x300  # NLM_F_REQUEST and NLM_F_DUMP
+ASKED, DUMPED = 1, 0x300  # The netlink flags NLM_F_REQUEST and NLM_F_DUMP.
 ESTABLISHED = 1
-TCP_INFO = 2  # INET_DIAG_INFO, the attribute that holds tcp_info
+# The netlink attribute INET_DIAG_INFO, which holds the kernel's `struct tcp_info`.
+TCP_INFO = 2
 HEADER = struct.Struct("=IHHII")
-QUESTION = struct.Struct("=BBBBI")  # inet_diag_req_v2, without the socket id
+# The layout of the kernel's `struct inet_diag_req_v2`, without its socket id field.
+QUESTION = struct.Struct("=BBBBI")
 ATTRIBUTE = struct.Struct("=HH")
 ID_AT, ID_BYTES, INODE_AT, ATTRIBUTES_AT = 4, 48, 68, 72
-MESSAGES_AT = 152  # the offset of data_segs_in and data_segs_out in tcp_info
+# The byte offset of the fields `data_segs_in` and `data_segs_out` in the kernel's
+# `struct tcp_info`.
+MESSAGES_AT = 152
 ANSWER_BYTES = 1 << 18
 # Netlink requests sent per batch. The limit keeps the responses within the socket's
 # receive buffer.
@@ -46,10 +50,11 @@ SEARCH_EVERY_S = 3.0
 
 @dataclass(frozen=True, slots=True)
 class Connection:
-    """The client end of a TCP connection to the address `target`.
+    """The client end of a TCP connection.
 
-    `sent` and `got` count the data segments sent and received. `key` is the kernel's
-    socket id, which allows querying this connection without a scan of all sockets.
+    `target` is the server's address. The fields `sent` and `got` count the data
+    segments sent and received. `key` is the kernel's socket id. With that id, the
+    connection can be queried without a scan of all sockets.
     """
 
     key: bytes
@@ -63,8 +68,11 @@ class Traffic:
     """Measures the message rates on TCP connections to a set of listening addresses."""
 
     def __init__(self, listeners: Mapping[Address, str], others: str = "") -> None:
-        """`listeners` maps each address to the component that listens on it. Traffic
-        from processes that belong to no component is reported under the name `others`.
+        """Create a traffic monitor.
+
+        `listeners` maps each listening address to a component's name. Some processes
+        belong to no component. The argument `others` is the name under which their
+        traffic is reported.
         """
         self._listeners = listeners
         self._others = others
