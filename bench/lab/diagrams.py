@@ -199,8 +199,10 @@ def _step(line: dict[str, Any]) -> Step | None:
 def _around(
     records: Sequence[Record], operation: str, entrance: str, span: tuple[float, float]
 ) -> list[Step]:
-    """Return two diagram rows for one kind of request: the first request that failed
-    during a fault, and the first that succeeded after the failures.
+    """Return diagram rows that show a fault's effect on one kind of request.
+
+    One row is the first failed request. The other row is the first successful request
+    after the failures.
     """
     begun_ns, ended_ns = (int(at_s * NS_PER_S) for at_s in span)
     attempts = sorted(
@@ -249,10 +251,11 @@ def read_node_log(
     zero_s: float,
     newest_bytes: int | None = None,
 ) -> list[LogEntry]:
-    """Read a node's event log, or only its last `newest_bytes`.
+    """Read a node's consensus event log. If `newest_bytes` is given, read only that
+    number of bytes from the end of the file.
 
-    `names` maps lower-case hex addresses to names. Times are seconds since `zero_s` on
-    the same monotonic clock.
+    `names` maps lower-case hex addresses to node names. Each entry's time is in seconds
+    since the monotonic clock time `zero_s`.
     """
     found: list[LogEntry] = []
     if not path.is_file():
@@ -263,11 +266,13 @@ def read_node_log(
         now_s = 0.0
         for line in lines:
             try:
-                # The log can have 100,000 lines. orjson parses them quickly, and it
-                # also rejects deeply nested input.
+                # Use orjson because it is fast, and the log can have 100,000 lines.
+                # orjson also rejects deeply nested JSON.
                 entry = orjson.loads(line)
             except orjson.JSONDecodeError:
-                continue  # The seek above, or killing the node, can truncate a line.
+                # Skip an incomplete line. Reading may have started in the middle of a
+                # line, or the node may have been killed while writing.
+                continue
             if "at_ms" in entry:
                 now_s = entry["at_ms"] / 1000 - zero_s
             heard = log_entry(entry, node, names, now_s)

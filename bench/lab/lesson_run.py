@@ -57,8 +57,8 @@ HEADER = ["act", "operation", "did", "served", "of", "p99", "usual p99", "longes
 
 @dataclass(frozen=True, slots=True)
 class LessonRun:
-    """The raw data recorded during a lesson. `acts` lists the injected faults; their
-    effects have not been evaluated yet.
+    """The raw data recorded during a lesson. The field `acts` lists the injected
+    faults.
     """
 
     descriptor: Descriptor
@@ -316,9 +316,9 @@ def diagram_of(course: LessonRun, found: Findings) -> tuple[list[str], list[Step
 def drawn_heights(course: LessonRun, found: Findings) -> list[int]:
     """Return the block heights to show in the sequence diagram.
 
-    One is the last block finalized before the first fault. The other is the first later
-    block that needed more than one consensus round, or the first later block if none
-    did.
+    The diagram shows the last block before the first fault, and one block after that
+    fault. For the later block, the first one with several consensus rounds is
+    preferred. Otherwise the first block after the fault is used.
     """
     begun_s = course.acts[0].begun_s
     peaceful = [h for h, f in found.finals.items() if f.at_s < begun_s]
@@ -355,8 +355,7 @@ class EquivocationFindings:
 
     clean: bool
     heights: dict[int, FinalHeight]
-    # By height, the hashes of the conflicting blocks that the faulty validator
-    # proposed.
+    # Maps a block height to the hashes of the faulty validator's conflicting proposals.
     double: dict[int, tuple[str, ...]]
     evidence_by: dict[str, int]  # How many proofs of double signing each node recorded.
     heard: tuple[LogEntry, ...]
@@ -409,9 +408,10 @@ def run_equivocation(folder: Path) -> EquivocationFindings:
 
 
 def find_seed() -> tuple[int, int]:
-    """Find a simulator seed whose faults include a validator that proposes two blocks
-    per round. Return the seed, and the index of that fault in the seed's list of
-    faults. Raises BenchError if no such seed is found.
+    """Find a simulator seed that makes a validator propose two blocks per round.
+
+    Each seed generates a list of faults. Return the seed and the index of the double
+    proposal in that list. Raises BenchError if no seed is found.
     """
     for seed in (SEED, *range(SEEDS_MAX)):
         schedule = _simulate("--seed", str(seed))[0]["schedule"]

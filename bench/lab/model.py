@@ -49,8 +49,8 @@ class Lesson:
 class Account:
     """A lesson's results for presentation: figures, table, sentences and diagram.
 
-    `went_well` is True if no invariant was violated. `files` is a phrase that lists the
-    files written to the lesson's folder.
+    `went_well` is True if no invariant was violated. `files` is a text for the user
+    that names the lesson's output files.
     """
 
     figures: dict[str, Any]
