@@ -11,13 +11,15 @@ FILE = "chapters.toml"
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """An experiment in the guided tour: the presenter applies `action` to the component
-    `part`, such as killing a server.
+    """An experiment in the guided tour, such as killing a server.
 
-    The audience first picks one of `guesses`, and `why` explains the result afterwards.
-    If `also` lists further components, the action is applied to them first. `right` is
-    the index of the correct guess. The page marks that guess as correct only if the
-    measured outcome equals `expect` (the `event` module lists the outcomes).
+    The audience first guesses the outcome. `guesses` holds the choices, and `right` is
+    the index of the correct choice. The presenter then applies `action` to the
+    components named in `also`, and finally to the component named in `part`.
+    Afterwards, the text in `why` explains the result.
+
+    The page marks the correct choice only if the measured outcome equals the field
+    `expect`. The module `event` lists the possible outcomes.
     """
 
     do: str
@@ -30,8 +32,9 @@ class Trial:
     also: tuple[str, ...] = ()
     shuts: bool = True
     expect: str = ""
-    """The expected outcome. The default is "repaired" if the action is meant to take
-    the shop down (`shuts`), and "unharmed" otherwise.
+    """The expected outcome of the experiment. If `shuts` is true, the experiment should
+    take the shop down, and the default is "repaired". Otherwise the default is
+    "unharmed".
     """
 
     def __post_init__(self) -> None:
@@ -80,9 +83,10 @@ class Book:
     choice: tuple[Choice, ...]
 
     def home_of(self, number: int) -> int:
-        """Return the index of the chapter that starts the shop shown in chapter
-        `number`. That is `number` itself, unless the chapter is optional and reuses an
-        earlier shop.
+        """Return the index of the chapter that starts the given chapter's shop.
+
+        Most chapters start their own shop. An optional chapter reuses the shop of an
+        earlier chapter.
         """
         return next(n for n in range(number, -1, -1) if not self.chapter[n].beside)
 

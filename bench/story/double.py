@@ -22,17 +22,18 @@ from chandlery.shop_contract.rules.catalogue import default_catalogue
 
 PATIENCE_S = 20.0
 ORDER_GAS, TRANSFER_GAS = 400_000, 21_000
-# The buyer gets this multiple of the current gas fee, in case the gas price rises
-# before the orders are sent.
+# The buyer's account is funded for this multiple of the current gas fee. The margin
+# covers a rise in the gas price before the orders are sent.
 FEES_RISE = 4
 
 
 def spend_twice(running: Running, first: str) -> dict[str, int]:
-    """Send two conflicting orders concurrently, one to the node `first` and one to
-    another node.
+    """Attempt a double spend by sending two conflicting orders concurrently.
 
-    The result maps each of these two nodes to the number of nodes that finalized the
-    order sent to it. Raises ShopError or TimeoutError if a node is down.
+    One order goes to the node named `first`, and the other goes to a different node.
+    The result has one entry per order. The key is the name of the receiving node, and
+    the value is the number of nodes that finalized the order. Raises ShopError or
+    TimeoutError if a node is down.
     """
     nodes = {e.component: JsonRpc(e.url) for e in running.descriptor.endpoints}
     names = [*nodes]
@@ -52,8 +53,8 @@ def spend_twice(running: Running, first: str) -> dict[str, int]:
         )
 
     wait_until(lambda: all_tell("eth_getBalance"), "the money", PATIENCE_S)
-    # Each sender reads the buyer's nonce from its own node. Both get 0, so their two
-    # transactions conflict.
+    # Each `Sender` reads the buyer's nonce from a different node. Both get nonce 0, so
+    # their two transactions conflict.
     senders = [Sender(nodes[name], buyer, PATIENCE_S) for name in (first, second)]
 
     def order(sender: Sender) -> str | None:

@@ -30,10 +30,11 @@ EXPECTED = ("unharmed", "recovered", "repaired", "one-order", "caught")
 
 @dataclass(slots=True)
 class Event:
-    """One action by the tour's presenter, such as killing a server.
+    """One action by the guided tour's presenter, such as killing a server.
 
-    `happened` is the first sentence of the page's headline. `noun` refers to the event
-    in other sentences ("the crash"). `began_s` is in seconds since the load started.
+    The field `happened` is the first sentence of the page's headline. The field `noun`
+    is a short name for the event, such as "the crash". `began_s` is the event's time,
+    in seconds since the load started.
     """
 
     happened: str
@@ -57,8 +58,8 @@ class Event:
             self.conclude(self._unaided, shoppers.told(self.began_s))
 
     def conclude(self, outcome: str, sentence: str) -> None:
-        """Make the outcome final, so that later problems are not attributed to this
-        event.
+        """Freeze this event's outcome, so that the shop's later problems do not change
+        it.
         """
         self._settled = outcome, sentence
 

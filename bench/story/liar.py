@@ -27,8 +27,8 @@ FAILED = "The simulation could not be run."
 
 
 class Simulation:
-    """Takes the place of a `Shop` in a chapter that runs in the simulator instead of on
-    real servers.
+    """A replacement for `Shop` that runs a simulation instead of real servers. The
+    guided tour uses it for the chapter on a Byzantine validator.
     """
 
     def __init__(self, folder: Path, failures: Failures) -> None:

@@ -149,8 +149,8 @@ async def tell(
     """
     terminal, classroom = Terminal(), ""
     async with AsyncExitStack() as stack:
-        # Enable the nodes' consensus event logs, from which the page traces a purchase
-        # step by step.
+        # Enable the nodes' consensus event logs. The tour's page needs these logs to
+        # show the steps of a purchase.
         stack.enter_context(event_logs())
         story = await stack.enter_async_context(telling(load_book(), folder, terminal))
         if host:

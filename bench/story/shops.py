@@ -52,10 +52,11 @@ VISITS_PER_S = 4.0
 # The load's duration, in effect unlimited. Sessions are generated lazily, so a long
 # duration costs nothing.
 LOAD_S = 365 * 86_400.0
-# Seconds for which the page shows one order's step-by-step trace, so that it can be
-# read.
+# Seconds for which the page keeps showing the same order trace, so that the audience
+# has time to read the trace.
 WAY_EVERY_S = 10.0
-# The order to trace is the one with the median latency among this many recent orders.
+# Number of recent orders from which one is picked for tracing. The order with the
+# median latency is picked.
 COMPARED = 3
 # Minimum seconds between the presenter's action and the check for lost orders.
 CALM_S = 2.0
@@ -66,7 +67,7 @@ BROKEN = {
 }
 DOUBLE = "double"  # the action that attempts a double spend at a node
 ACTIONS = ("kill", "pause", "resume", "restart", "cut", "join")
-# How many of the latest requests are searched when looking for recent orders.
+# Number of the latest requests to search for acknowledged orders.
 RECENT = 200
 # Number of customer sessions whose transactions are signed in advance, before a shop
 # opens.
@@ -96,8 +97,8 @@ class Shop:
         self._way_at_s = -WAY_EVERY_S
         self._event: Event | None = None
         self._events = 0
-        # The time of the presenter's last action, or None if no check for lost orders
-        # is due.
+        # The time of the presenter's last action, such as killing a server. It is None
+        # if no check for lost orders is pending.
         self._acted_s: float | None = None
         self._counting: asyncio.Task[None] | None = None
 
@@ -126,11 +127,11 @@ class Shop:
             await asyncio.wait({self._counting})
 
     async def state(self) -> dict[str, Any]:
-        """Return the shop's current state for the page.
+        """Return the shop's current state for the guided tour's page.
 
-        The keys `said`, `outcome` and `counted` describe the presenter's latest action,
-        whose sequence number is under `event`. The key `said_now` describes what
-        customers experienced in the last few seconds.
+        The keys `said`, `outcome` and `counted` describe the presenter's latest action.
+        The key `event` holds that action's sequence number. The key `said_now`
+        describes what customers experienced in the last few seconds.
         """
         session, shoppers = self._session, self._shoppers
         if session.failure is not None:
@@ -175,11 +176,11 @@ class Shop:
         return (r for r in newest if r.order and r.outcome == "ok")
 
     async def _follow(self, leader: str | None) -> None:
-        """Every `WAY_EVERY_S` seconds, trace a recent order through the shop's
-        components.
+        """Trace a recent order through the shop's components, once every `WAY_EVERY_S`
+        seconds.
 
-        The order with the median latency is chosen, to avoid outliers such as the
-        shop's first order, which is slowed by cold caches.
+        The order with the median latency is chosen, to avoid outliers. For example, a
+        shop's first order is slow because the caches are cold.
         """
         if self._session.now_s - self._way_at_s < WAY_EVERY_S:
             return
@@ -192,8 +193,11 @@ class Shop:
             self._way, self._way_at_s = found, self._session.now_s
 
     def _count_if_due(self, order: Record) -> None:
-        """Start a check for lost orders if `order` shows that the shop is selling again
-        after the presenter's last action.
+        """Start a check for lost orders once the shop is selling again after the
+        presenter's last action.
+
+        `order` is the newest acknowledged order. It must have been sent at least
+        `CALM_S` seconds after the action.
         """
         if self._acted_s is None or order.sent_ns / NS_PER_S < self._acted_s + CALM_S:
             return
@@ -263,8 +267,8 @@ class Shop:
         return self._events
 
     def _begin(self, happened: str, noun: str) -> Event:
-        """Record a new action by the presenter, and cancel the check of the orders for
-        the previous action.
+        """Record a new action by the presenter, and cancel any running check for lost
+        orders.
         """
         if self._counting is not None:
             self._counting.cancel()
@@ -283,8 +287,10 @@ def _subject(part: str) -> str:
 async def open_shop(
     load: SteadyLoad, progress: Progress, failures: Failures | None = None
 ) -> AsyncIterator[Shop]:
-    """Start a shop, yield it, and stop it afterwards. Its simulated customers start
-    arriving when the event `load.doors` is set.
+    """Start a shop, yield it, and stop it afterwards.
+
+    Simulated customers arrive only after the caller sets the asyncio event
+    `load.doors`.
     """
     async with (
         steady_load(load, progress) as session,
@@ -364,11 +370,11 @@ class OpenChapter:
         return self.shops if self.chapter.targets else (self._simulation,)
 
     async def open(self, before: "OpenChapter | None" = None) -> None:
-        """Wait until all of the chapter's shops have started, and then open them to
-        customers together.
+        """Wait until all of the chapter's shops have started, and then let customers
+        in.
 
-        If the previous chapter is passed as `before`, its orders are copied over first.
-        If any shop failed to start, no shop opens.
+        The optional argument `before` is the previous chapter, whose orders are copied
+        first. If any shop failed to start, no shop opens.
         """
         await self._is_ready.wait()
         if not self._doors.is_set():
@@ -421,9 +427,10 @@ class OpenChapter:
         self._is_open.set()
 
     async def _furnish(self, running: Running) -> None:
-        """Prepare a shop whose servers have just started. A chapter's single
-        centralized shop waits here until the chapter opens, and then copies the
-        previous shop's orders.
+        """Prepare a shop whose servers have just started.
+
+        If the chapter consists of one centralized shop, wait until the presenter opens
+        the chapter. Then copy the previous chapter's orders into the new shop.
         """
         if running.descriptor.world == "chain":
             # Importing the signing libraries is slow. Do it in a thread, so that the
@@ -444,8 +451,8 @@ class OpenChapter:
             doors=self._doors,
             furnish=self._furnish,
             faults=self._faults,
-            # Partition the network with TCP relays, which work on every machine, unlike
-            # cgroups.
+            # Simulate network partitions with TCP relays instead of cgroups, because
+            # cgroups are not available on every machine.
             has_cgroups=False,
             signed=SIGNED,
             on_change=self._on_change,

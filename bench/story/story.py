@@ -22,13 +22,14 @@ from chandlery.bench.story.shops import OpenChapter
 # Seconds between updates of the page. The shorter `SOON_S` applies until every shop has
 # made its first sale.
 EVERY_S, SOON_S = 1.0, 0.25
-# Seconds after a chapter opens before the next chapter's shops start in the background.
+# Seconds to wait after opening a chapter. The next chapter's shops then start in the
+# background.
 READ_S = 3.0
 
 
 class Story:
-    """The running tour. It owns the shops of the current chapter, and those of the next
-    chapter, which start in advance.
+    """The running guided tour. It manages the current chapter's shops, and starts the
+    next chapter's shops in advance.
     """
 
     def __init__(self, book: Book, folder: Path, progress: Progress) -> None:
@@ -39,17 +40,17 @@ class Story:
         self._folder = folder
         self._progress = progress
         self._running: dict[int, OpenChapter] = {}
-        # The index of the chapter whose shop holds the orders to copy into the next
-        # shop.
+        # The index of the chapter that currently holds the shop's orders. These orders
+        # are copied when the next chapter opens.
         self._keeper: int | None = None
         self._turning: asyncio.Task[None] | None = None
         self._closing: set[asyncio.Task[None]] = set()
         self._acts: list[str] = []
         self._told = asyncio.Event()
         self._hurry = asyncio.Event()
-        # Held while an action is applied and while the state is published. Otherwise a
-        # state could show the effect of an action without listing the action in `acts`,
-        # and the replay of a recording would get stuck on that state.
+        # This lock keeps the page's state from being published while a presenter's
+        # action is being applied. A published state must list every action whose effect
+        # it shows. Otherwise the replay of a recorded tour would get stuck.
         self._acting = asyncio.Lock()
 
     async def go(self, number: int) -> None:

@@ -127,17 +127,18 @@ def steps_on_servers(
 
 
 def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[Step]:
-    """Return an order's steps through a blockchain shop. Their durations come from two
-    kinds of entries in the nodes' logs: when the order's block was proposed, and when
-    the first node finalized it.
+    """Return an order's steps through a blockchain shop.
+
+    The steps' durations are computed from two times in the nodes' logs: the proposal of
+    the order's block, and the block's first finalization.
     """
     final_s = min((e.at_s for e in heard if e.what == FINAL), default=None)
     if final_s is None or record.accepted_ns is None:
         return []
     accepted_s = record.accepted_ns / NS_PER_S
     proposals = [e for e in heard if e.what == "PROPOSAL" and e.at_s <= final_s]
-    # `proposals` is empty on a chain with a single validator, which has no peer to
-    # receive them from.
+    # The logs list only proposals that were received from a peer. On a chain with a
+    # single validator, `proposals` is therefore empty.
     checks = "checks the shopper's signature"
     checked_ms = _ms(record.accepted_ns - record.sent_ns)
     steps = (
