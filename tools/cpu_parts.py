@@ -87,8 +87,10 @@ Start = Callable[[NodePlace], "subprocess.Popen[bytes]"]
 
 
 def job_of(frame: FrameType | None) -> str:
-    """Return the profiling category (such as "JSON-RPC") of a call stack. The innermost
-    frame from a module in `FILES` or `JOBS` decides.
+    """Return the profiling category of a call stack, such as "JSON-RPC".
+
+    The stack is searched from the innermost frame outwards. The first module listed in
+    `FILES` or `JOBS` determines the category.
     """
     while frame is not None:
         path = Path(frame.f_code.co_filename)
@@ -267,11 +269,11 @@ class Parts:
 def between(
     before: Reading, after: Reading, count: float, idle: Parts | None = None
 ) -> Parts:
-    """Return the CPU time used between two readings, divided by `count` (the number of
-    blocks or orders).
+    """Return the CPU time per block or per order between two readings.
 
-    If `idle` is given, it is an idle network's CPU time per second, and is subtracted
-    from the result.
+    `count` is the number of blocks or orders. The optional argument `idle` holds an
+    idle network's CPU time per second. That background usage is subtracted from the
+    result.
     """
     idle_s = (after.at_s - before.at_s) / count
     idle = idle or Parts({}, {}, 0)
@@ -329,8 +331,11 @@ def compiled_share(directory: Path, seconds: float) -> float | None:
 
 
 def beside(directory: Path, seconds: float, python: str) -> str:
-    """Compare the CPU time of nodes run by the interpreter `python` with that of nodes
-    run by the current interpreter. Return the result as a sentence.
+    """Compare the CPU time of nodes under two Python interpreters, and return the
+    result as a sentence.
+
+    Half of the nodes use the interpreter at the path `python`. The other half use the
+    current interpreter.
     """
     pythons = cycle((python, sys.executable))
     with running(
@@ -353,8 +358,10 @@ def _every_other_share(network: Network, seconds: float) -> float:
 
 
 def _with(variable: str, *values: str) -> Start:
-    """Return a function that starts a node without the profiler. Each call sets the
-    environment variable `variable` to the next item of `values`, cycling through them.
+    """Return a function that starts one node without the profiler.
+
+    Successive nodes get different values for one environment variable. `variable` is
+    its name, and the nodes take the items of `values` in rotation.
     """
     turns = cycle(values)
     return lambda place: plain_node(place, sys.executable, {variable: next(turns)})
@@ -372,8 +379,10 @@ def plain_node(
 def _share(
     some: Processes, others: Processes, work: Coroutine[Any, Any, None]
 ) -> float:
-    """Run the coroutine `work`. Return the CPU time that the processes in `some` used
-    meanwhile, divided by that of the processes in `others`.
+    """Run a coroutine, and compare the CPU time that two groups of processes use
+    meanwhile.
+
+    The result is the first group's CPU time divided by the second group's.
     """
 
     def used_s(processes: Processes) -> float:
@@ -459,9 +468,9 @@ def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
                 "signers recovered", recovered, cost_us(lambda: recover(digest, seal))
             ),
             Need("hashes", made + recovered, cost_us(lambda: keccak256(bytes(600)))),
-            # An fsync is needed for each vote (to log it before sending), for the block
-            # body at each validator that sends a COMMIT, and for the final block at
-            # every node.
+            # Three kinds of fsync are needed. A validator logs each vote before sending
+            # it. A validator stores the block body before sending a COMMIT. Every node
+            # stores the final block.
             Need("fsyncs", votes + QUORUM + VALIDATORS, cost_us(flush)),
             Need("messages sent and received", messages, cost_us(send)),
             Need("EVM and state", 1, evm_us),
@@ -469,8 +478,9 @@ def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
 
 
 def cost_us(work: Callable[[], object]) -> float:
-    """Return the CPU microseconds of one call to `work`, averaged over the fastest of
-    `REPEATS` batches of calls.
+    """Return the CPU microseconds per call of the function `work`.
+
+    The calls are timed in `REPEATS` batches, and only the fastest batch counts.
     """
     best = float("inf")
     for _ in range(REPEATS):
@@ -536,8 +546,10 @@ def _largest(parts: dict[str, float]) -> list[tuple[str, float]]:
 
 
 def main(seconds: float, python: str | None = None) -> None:
-    """Run all measurements and print them. If another interpreter is given as `python`,
-    only compare its nodes' CPU time with that of the current interpreter's nodes.
+    """Run all measurements and print the results.
+
+    If `python` names another interpreter, run only one measurement: a comparison of the
+    nodes' CPU time under that interpreter and under the current one.
     """
     with tempfile.TemporaryDirectory(prefix="parts-") as folder:
         directory = Path(folder)

@@ -190,8 +190,8 @@ class Rate:
 
 @dataclass(frozen=True, slots=True)
 class Resets:
-    """The latency of reverting the chain to a snapshot, and the memory growth over all
-    such reverts.
+    """The results of repeatedly reverting the chain to a snapshot: the latency per
+    revert, and the total memory growth.
     """
 
     p50_ms: float

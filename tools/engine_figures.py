@@ -66,12 +66,14 @@ def contract_code() -> bytes:
     """Return the runtime bytecode of the test contract."""
     order = bytes.fromhex(
         "5f355f52"  # Copy the order's id from the call data to memory.
-        # Increment the order counter to n, and hash the order's id to get the first
-        # storage slot, `base`. The stack is then [n, base].
+        # Increment the order counter, and call its new value `n`. Hash the order's id
+        # to get the order's first storage slot, `base`. The EVM stack is then [n,
+        # base].
         "5f546001018060005560205f20"
     )
     for at in range(5):
-        order += bytes.fromhex(f"818160{at:02x}0155")  # Store n in slot base + at.
+        # Write the order counter to storage slot `base + at`.
+        order += bytes.fromhex(f"818160{at:02x}0155")
     # Emit a log with the order's id as its topic, and stop.
     order += bytes.fromhex("5f3560205fa100")
     head_bytes = 7
@@ -82,7 +84,8 @@ def contract_code() -> bytes:
     # Load the number of slots to fill, `count`, from the call data.
     body = bytes.fromhex("5b602035")
     body += bytes.fromhex("5b8015") + bytes((0x60, end, 0x57))
-    # Decrement `count`, and set the storage slot `start + count` to its own number.
+    # Decrement `count`. Then write the value `start + count` to the storage slot with
+    # that same number.
     body += bytes.fromhex("60019003805f35018055")
     body += bytes((0x60, loop, 0x56)) + bytes.fromhex("5b00")
     return head + order + body
@@ -238,9 +241,10 @@ class PyEvmEngine:
 
 
 class _Span:
-    """A context manager that adds the CPU time of its body to the total for `phase`. If
-    it is nested inside another phase, `instead_of`, it subtracts the same time from
-    that phase's total.
+    """A context manager that adds the CPU time of its body to one phase's total.
+
+    Phases can be nested. The argument `instead_of` then names the outer phase. The time
+    is subtracted from the outer phase, so that it is not counted twice.
     """
 
     def __init__(self, spent: dict[str, int], phase: str, instead_of: str) -> None:

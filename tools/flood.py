@@ -49,8 +49,9 @@ RATE_PER_S = 40.0
 ANSWER_S = 10.0
 FLUSH_EVERY_S = 0.025
 GROWTH_MIB = 96.0
-"""Allowed memory growth of a node during a flood from an authenticated peer. It covers
-two maximum-size messages in each of four processing stages, plus a margin.
+"""Maximum allowed memory growth of a node during a flood from an authenticated peer. A
+message passes through four processing stages. The limit allows two maximum-size
+messages per stage, plus a margin.
 """
 STRANGERS_MIB = 32.0
 """Allowed memory growth of a node during a flood of unauthenticated connections. It
@@ -72,8 +73,8 @@ class Measured:
     unanswered: int
     peak_mib: dict[str, float]
     flush_ms: float
-    """The worst delay of a periodic fsync on an unrelated file, which reveals disk or
-    host stalls.
+    """The longest delay of a periodic fsync on a test file. A high value shows that the
+    disk or the host stalled.
     """
     stolen: float
     p50_ms: float = 0.0
@@ -175,18 +176,18 @@ class Load:
         self.cluster = cluster
         self.http = http
         self.accounts = [Account(bytes(known.key)) for known in cluster.accounts]
-        """The sending accounts. This `Account` class signs in native code, whereas
-        signing with `eth_account` would use a third of a core.
+        """The sending accounts. They sign in native code, because signing with the
+        `eth_account` library would use a third of a core.
         """
         self.nonces = [0] * len(cluster.accounts)
         self.nodes = list(range(len(cluster.urls)))
         """The indexes of the nodes that receive transfers."""
 
     async def without_last(self) -> None:
-        """Prepare for a flood that uses the last validator's key.
+        """Prepare for a flood that authenticates with the last validator's key.
 
-        The first call kills that validator. Later calls wait until the other nodes lift
-        the ban that the previous flood caused for that key.
+        The first call kills that validator. Each flood gets the key banned by the other
+        nodes, so later calls wait until the ban has expired.
         """
         last = len(self.cluster.urls) - 1
         if last in self.nodes:

@@ -341,8 +341,8 @@ def _votes(flooder: Flooder, key: PrivateKey, count: int) -> bytes:
 
 
 def _strangers_votes(flooder: Flooder) -> bytes:
-    # Send each vote eight times. A slow machine cannot sign distinct votes fast enough
-    # to exceed the node's rate limit.
+    # Send each vote eight times. The flood must exceed the node's rate limit, and a
+    # slow machine cannot sign enough distinct votes for that.
     return 8 * _votes(flooder, PrivateKey.generate(), 50)
 
 
@@ -500,8 +500,8 @@ FLOODS = {
     "a validator's vote again": Flood(_talk(saying(_own_vote_again)), key="validator"),
     "a validator's votes": Flood(_talk(saying(_own_votes)), key="validator"),
 }
-"""All kinds of flood, by name. The floods that use a validator's key come last, because
-that validator is killed before them and is not restarted.
+"""All kinds of flood, by name. The floods that use a validator's key must come last.
+The test kills that validator before those floods, and never restarts it.
 """
 
 

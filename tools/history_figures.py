@@ -50,12 +50,13 @@ DEADLINE_S = 1_200.0
 STEPS = ("write", "reads", "replay", "snapshots", "index")
 ORDER_CODE = bytes.fromhex(
     "5f355f52"  # Copy the order's id from the call data to memory.
-    # Increment the order counter to n, and hash the order's id to get the first storage
-    # slot, `base`. The stack is then [n, base].
+    # Increment the order counter, and call its new value `n`. Hash the order's id to
+    # get the order's first storage slot, `base`. The EVM stack is then [n, base].
     "5f546001018060005560205f20"
-    # Store n in the five storage slots that start at `base`.
+    # Write the order counter to five consecutive storage slots.
     + "".join(f"818160{at:02x}0155" for at in range(5))
-    # Emit a log with the topics (0xaa, n, caller, order id), and stop.
+    # Emit a log and stop. The log's topics are 0xaa, the order counter, the caller and
+    # the order's id.
     + "505f35338260aa60e05fa400"
 )
 
@@ -143,9 +144,10 @@ def running(directory: Path, *words: object) -> Iterator[Running]:
 
 
 def read_costs(node: Running, blocks: int) -> tuple[float, float]:
-    """Return the node's CPU seconds per query for an old order's logs, and per query
-    for an old balance. `blocks` is the number of the chain's oldest blocks that are
-    queried.
+    """Measure the node's CPU seconds per query for two kinds of historical query.
+
+    The first result is for an old order's logs, and the second is for an old account
+    balance. The queries cover the heights 1 to `blocks`.
     """
     url, buyer = node.url, f"0x{Orders().keys[1].address.hex()}"
     heights = [1 + at % blocks for at in range(QUERIES)]

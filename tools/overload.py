@@ -54,12 +54,13 @@ SILENCE_MAX_S = 5.0
 a block took more than two consensus rounds, or that a periodic empty block was missed.
 """
 GROWTH_MAX_MIB = 512.0
-"""Maximum allowed memory growth of a component under overload. It is about twice the
-sum of a node's memory limits for its transaction pool, requests and responses.
+"""Maximum allowed memory growth of a component under overload. A node has memory limits
+for its transaction pool, its requests and its responses. This value is about twice the
+sum of those limits.
 """
 LATE_MAX_S = 1.0
-"""A client session counts as part of the delivered load only if the load generator
-starts it at most this many seconds late.
+"""Maximum seconds by which the load generator may start a client session late. A
+session that starts later does not count as delivered load.
 """
 CAME_MIN = 0.99
 MEMBERS = "cgroup.procs"
@@ -92,8 +93,10 @@ class Row:
 def loads(
     target: str, visits_per_s: float, times: Sequence[float], seconds: float
 ) -> dict[str, Scenario]:
-    """Return a benchmark scenario for each load level, by name. The first is the
-    maximum sustained rate, against which the overloads are compared.
+    """Return a benchmark scenario for each load level, by name.
+
+    The first scenario runs at the maximum sustained rate. It is the baseline for the
+    other scenarios, which overload the deployment.
     """
     standard = load_scenario(find_scenario("standard"))
     usual = replace(standard, phases=replace(standard.phases, baseline_s=seconds))
@@ -215,8 +218,8 @@ def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
 
 
 def kept(row: Row, usual: Row) -> float:
-    """Return the throughput in `row` as a fraction of the throughput in `usual`, the
-    row without overload.
+    """Return the throughput at one load level as a fraction of the throughput without
+    overload.
     """
     return row.orders_per_s / usual.orders_per_s if usual.orders_per_s else 0.0
 

@@ -125,10 +125,10 @@ def slopes_of(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
 def _lives(
     samples: Sequence[Sample], at: int, is_of_process: bool
 ) -> list[list[tuple[float, float]]]:
-    """Group a node's (height, value) points for the fit in `slope_of`.
+    """Group a node's (block height, resource use) samples for a linear regression.
 
-    If `is_of_process` is true, there is one group per process, without the points from
-    that process's warm-up. Otherwise all points form one group.
+    If `is_of_process` is true, each restart of the node begins a new group, and the
+    warm-up samples after each start are dropped. Otherwise all samples form one group.
     """
     lives: dict[int, list[tuple[float, float]]] = defaultdict(list)
     for sample in samples:

@@ -61,8 +61,9 @@ class Teller:
         """Perform one experiment of a chapter, such as killing a server, and then undo
         it.
 
-        A replay pauses on the last frame before each action. Each step therefore waits
-        until its result is visible, so that the paused frame shows that result.
+        Wait after each action until the page shows the result. A replay of the
+        recording pauses just before the next action, and the result must be visible by
+        then.
         """
         number, parts = trial["shop"], [*trial["also"], trial["part"]]
         remedy = REMEDIES.get(trial["action"])
@@ -100,8 +101,8 @@ class Teller:
         self._until(lambda _: time.monotonic() > end)
 
     def _until(self, wanted: Any) -> Any:
-        """Wait for a page state for which `wanted(state)` is truthy, and return that
-        truthy value.
+        """Call the function `wanted` on each new state of the tour's page, and return
+        its first truthy result.
         """
         return wait_until(lambda: wanted(self._next()), "the story", PATIENCE_S, 0.0)
 

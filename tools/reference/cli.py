@@ -57,10 +57,10 @@ def blocks() -> Iterator[str]:
 def command(
     parser: argparse.ArgumentParser, title: str, usage: str, listed_as: str = ""
 ) -> Iterator[str]:
-    """Yield the Markdown section for a command, followed by those for its subcommands.
+    """Yield the Markdown sections for a command and its subcommands.
 
-    `usage` is the part of the command line before this command's own arguments.
-    `listed_as` is this command's help text in its parent's list of subcommands.
+    `usage` is the start of the command line, without the command's arguments.
+    `listed_as` is the command's one-line summary from the parent command's help.
     """
     arguments, subcommands = [], []
     for action in parser._actions:

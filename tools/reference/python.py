@@ -58,8 +58,7 @@ INTERNAL = {
     *("made_by", "project", "repeat", "require_code", "reverted", "steps", "title"),
     "view_overrides",
 }
-"""Members of the classes in `CLASSES` that are left out of the reference, because only
-the pytest plugin itself uses them.
+"""Class members that the API reference omits, because only the pytest plugin uses them.
 """
 EXTENSION_POINTS = {
     "chandlery.central_baseline.rungs": ("RUNGS",),
@@ -68,8 +67,8 @@ EXTENSION_POINTS = {
     "chandlery.bench.workload.scenario": ("FAULT_KINDS",),
     "chandlery.bench.faults.injector": ("KINDS", "FaultInjector", "capabilities"),
 }
-"""The names to document as extension points, by module. The guide to adding a topology,
-benchmark target or fault refers to them.
+"""The names that the API reference lists as extension points, by module. Developers use
+them to add a topology, a benchmark target or a kind of fault.
 """
 INTRODUCTION = """\
 This page defines chandlery's public Python API. Anything that it does not list is
