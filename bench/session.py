@@ -453,11 +453,10 @@ class SteadySession(Session):
 def works_since(
     records: Sequence[Record], operations: Sequence[str], now_s: float
 ) -> float | None:
-    """Return the time since which the target has been healthy, or None if it is
-    unhealthy.
+    """Return the time of the target's last recent failure, or 0 if it had none.
 
-    The result is the time of the last recent failure, or 0 if there was none. The
-    target is healthy only if every kind of operation has succeeded recently. The
+    Return None instead if the target is not healthy at present.
+    The target is healthy only if every kind of operation has succeeded recently. The
     absence of failures is not enough, because a hanging request has not failed yet.
     """
     failed_s, served = 0.0, dict.fromkeys(operations, 0.0)

@@ -212,7 +212,7 @@ def by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
 
 def _lead(probes: Sequence[ProbeResult], latency_ms: float = math.inf) -> int:
     """Return the number of measurements that passed, minus the number that failed. To
-    pass, a measurement must sustain its rate within `latency_ms`.
+    pass, a measurement must sustain its rate with a latency of at most `latency_ms`.
     """
     return sum(1 if probe.meets(latency_ms) else -1 for probe in probes)
 

@@ -274,11 +274,11 @@ class Wallets:
         return [one for one in earlier if node not in self._sent.get(one.digest, ())]
 
     def is_waited_for(self, session: Session, position: int) -> bool:
-        """Return whether a session step's transaction is pending and blocks a later
-        transaction of the same customer.
+        """Return whether this step of the session sent a transaction that has no receipt
+        yet, although the same customer has since signed a later one.
 
-        The client resends a blocking transaction together with the later one, to fill
-        the nonce gap.
+        The earlier transaction may never have reached a node. The client therefore
+        resends it with the later one, so that no nonce is missing.
         """
         signed = self._used.get((session.number, position))
         waiting = self._unresolved[session.customer]

@@ -151,7 +151,7 @@ class Phases:
         return Phases(self.warmup_s, self.baseline_s, self.guard_s, after_fault_s)
 
     def until(self, end_s: float) -> "Phases":
-        """Return these phases truncated to a load that ended at `end_s`."""
+        """Return these phases, shortened so that they end at second `end_s`."""
         left_s, cut = end_s, []
         for length_s in (
             self.warmup_s,

@@ -112,7 +112,7 @@ class Lanes:
 
 @dataclass(frozen=True, slots=True)
 class StoredBlock:
-    """A final block as stored; all bytes are canonical encodings."""
+    """A finalized block as stored. Its byte fields hold canonical encodings."""
 
     height: int
     digest: Hash32

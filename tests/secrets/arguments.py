@@ -23,6 +23,7 @@ FILES = {
     *("bench run scenario", "bench cost --prices", "bench reproduce manifest"),
     *("compare --scenario", "trace --sources", "gateway --trust"),
     *("join --key", "dev --state", "dev --load-state"),
+    *("restore file", "join --snapshot"),
 }
 # These arguments name a directory whose files are read.
 FOLDERS = {
@@ -48,6 +49,7 @@ FOLDERS = {
         "genesis continue --node",
     ),
     *("peers allow directory", "peers list directory", "join --dir"),
+    *("snapshot directory", "restore directory", "peers remove directory"),
 }
 # These arguments may contain a secret, or may be given one by mistake.
 TEXTS = {
@@ -71,6 +73,7 @@ TEXTS = {
     *("node new --address", "peers allow line"),
     *("changes propose --at", "genesis continue --without"),
     *("verify --continued", "gateway --continued", "dev --fork-transaction-hash"),
+    *("snapshot --endpoint", "snapshot --blocks", "peers remove line"),
 }
 # These arguments are handled by the same code as one above.
 VERBS = ("vote", "remove", "retract", "accept", "leave", "drop")
@@ -111,6 +114,7 @@ AS_GIVEN = {
     *("bench run --accounts", "compare --accounts", "bench run --workers"),
     *("compare --workers", "bench reproduce --workers", "validators list --block"),
     *("arena --out", "genesis agree --out", "join --rpc-host", "node new --rpc-host"),
+    *("snapshot file", "story --host"),
 }
 # tests/node/devchain/test_fork_client.py tests these against a node to fork.
 OF_FORKS = {"dev --rpc-url", "dev --fork-header"}
@@ -164,6 +168,14 @@ LINES = {
     "node new --address": "node new made --address {}",
     "peers allow line": "peers allow nowhere {}",
     "peers allow directory": f"peers allow {{}} {ACCOUNT}@{CLOSED_PORT}",
+    "peers remove line": "peers remove nowhere {}",
+    "peers remove directory": f"peers remove {{}} {ACCOUNT}",
+    "snapshot directory": "snapshot {} made.snapshot",
+    "snapshot --endpoint": "snapshot nowhere made.snapshot --endpoint {}",
+    "snapshot --blocks": "snapshot nowhere made.snapshot --blocks {}",
+    "restore directory": "restore {} made.snapshot",
+    "restore file": "restore nowhere {}",
+    "join --snapshot": f"{JOIN} --snapshot {{}}",
     "fault directory": "fault {} kill node1",
     "fault kill component": "fault nowhere kill {}",
     "validators propose address": "validators propose {} --node node",

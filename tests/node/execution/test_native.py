@@ -145,7 +145,7 @@ def test_a_block_that_runs_too_long_is_given_up_and_is_valid_all_the_same(genesi
     assert built.included == (0,)
     # The limit expires before the transaction starts, and then while it runs.
     for time_ms in (0, 20):
-        with pytest.raises(ExecutionTimeout, match=f"than the {time_ms} ms"):
+        with pytest.raises(ExecutionTimeout, match=f"limit of {time_ms} ms"):
             other.execute(built.block, time_ms)
     assert other.execute(built.block) == built.executed
     # A cached block is not executed again, so it meets any time limit.
