@@ -274,8 +274,8 @@ class Wallets:
         return [one for one in earlier if node not in self._sent.get(one.digest, ())]
 
     def is_waited_for(self, session: Session, position: int) -> bool:
-        """Return whether this step of the session sent a transaction that has no receipt
-        yet, although the same customer has since signed a later one.
+        """Return whether this step of the session sent a transaction without a receipt
+        so far, although the same customer has since signed a later one.
 
         The earlier transaction may never have reached a node. The client therefore
         resends it with the later one, so that no nonce is missing.
