@@ -30,6 +30,24 @@ window.faults = [];
 }
 """
 
+# A hidden page does not poll. Run this before the page, so that no poll is in flight
+# when the test changes the shop. `document.hidden = false` starts the polling.
+NO_POLLING = """
+Object.defineProperty(document, "hidden", { writable: true, value: true });
+"""
+HOLD = """
+const [send, on] = [window.fetch, arguments[0]];
+const released = new Promise((resolve) => (window.release = resolve));
+window.fetch = async (url, init = {}) => {
+  if (!`${init.method} ${url}`.includes(on)) return send(url, init);
+  window.fetch = send;
+  const response = await send(url, init);
+  window.isHeld = true;
+  await released;
+  return response;
+};
+"""
+
 
 @dataclass(frozen=True)
 class Fault:
@@ -55,3 +73,20 @@ def break_network(shopper: Shopper, *faults: Fault) -> None:
 def heal(shopper: Shopper) -> None:
     """Remove all faults."""
     shopper.driver.execute_script("window.faults.length = 0")
+
+
+def hold_response(shopper: Shopper, on: str) -> None:
+    """Delay the response to the next request whose method and URL contain `on`, until
+    `release_response` is called.
+    """
+    shopper.driver.execute_script(HOLD, on)
+
+
+def until_held(shopper: Shopper) -> None:
+    """Wait until the response that `hold_response` delays has reached the browser."""
+    script = "return window.isHeld"
+    shopper.until(lambda: shopper.driver.execute_script(script), "the held response")
+
+
+def release_response(shopper: Shopper) -> None:
+    shopper.driver.execute_script("window.release()")

@@ -144,10 +144,9 @@ def test_a_forgotten_password_is_replaced_and_the_account_closed(
 def test_the_shop_is_open_where_a_browser_may_store_nothing(
     central_shop: CentralShop, visit: Visit
 ) -> None:
-    """With cookies blocked, Firefox throws on each of these APIs."""
+    """With cookies blocked, Firefox throws on any use of storage."""
     refuses = """
         const refuse = () => { throw new DOMException("insecure", "SecurityError"); };
-        window.BroadcastChannel = class { constructor() { refuse(); } };
         for (const name of ["localStorage", "sessionStorage"])
           Object.defineProperty(window, name, { get: refuse });
     """

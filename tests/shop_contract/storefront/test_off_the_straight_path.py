@@ -24,9 +24,13 @@ from tests.shop_contract.storefront.conftest import (
 )
 from tests.shop_contract.storefront.faults import (
     FAULTY_NETWORK,
+    NO_POLLING,
     Fault,
     break_network,
     heal,
+    hold_response,
+    release_response,
+    until_held,
 )
 
 JAR, TAPER = ({"shape": shape, "size": 0, "scent": 0} for shape in (3, 1))
@@ -100,11 +104,10 @@ def test_the_basket_follows_prices_and_names_what_cannot_be_ordered(
 
 
 def test_a_refused_basket_names_the_line_and_can_be_paid_at_the_new_price(
-    shopper: Shopper, set_price: Any
+    central_shop: CentralShop, visit: Visit, token: str, set_price: Any
 ) -> None:
+    shopper = visit(central_shop.url + "/", f"#token={token}", PHONE, NO_POLLING)
     fill_basket(shopper)
-    hide = "Object.defineProperty(document, 'hidden', { value: true })"
-    shopper.driver.execute_script(hide)  # A hidden page does not poll.
     set_price(JAR, 6 * 10**15)
     shopper.expect_refusals(409, 422)
     shopper.click("#buy-basket")
@@ -195,10 +198,65 @@ def test_an_order_shows_its_current_address_until_the_buyer_signs_out(
     first.go("design")
     assert first.wait_for("#address").get_property("value") == ""
     for tab in (first, second):
-        assert tab.find("#pages li[hidden]"), "the basket is empty"
+        tab.wait_for("#pages li[hidden]")  # The basket is empty.
         kept = tab.driver.page_source + tab.driver.execute_script(STORED)
         assert "Street" not in kept
         assert "moving.house" not in kept
+
+
+def sign_in(tab: Shopper, name: str, button: str) -> None:
+    tab.type("#name", name)
+    tab.type("#password", "a long enough password")
+    tab.click(button)
+    notice(tab, "signed-in")
+
+
+def two_tabs(shop: CentralShop, visit: Visit, name: str) -> tuple[Shopper, Shopper]:
+    """Register in one tab, and open the account's page in a second tab as well."""
+    first = visit(shop.url + "/", "#account")
+    first.expect_refusals(401)
+    sign_in(first, name, "#register")
+    return first, visit(shop.url + "/", "#account")
+
+
+@pytest.mark.parametrize("learns_from", ["response", "tab"])
+def test_a_sign_out_is_reported_whether_a_401_or_the_other_tab_tells_of_it_first(
+    central_shop: CentralShop, visit: Visit, learns_from: str
+) -> None:
+    first, second = two_tabs(central_shop, visit, f"first.by.{learns_from}")
+    hold_response(first, "DELETE /api/session")
+    hold_response(second, "GET /api/orders")
+    first.click("#leave")
+    until_held(first)
+    second.click("#pages a[href='#orders']")
+    until_held(second)
+    earlier, later = (second, first) if learns_from == "response" else (first, second)
+    release_response(earlier)
+    second.wait_for("#main:not([aria-busy]) a[href='#account']")
+    release_response(later)
+    notice(first, "signed-out")
+    assert mentions(notice(second, "other-tab"), "another tab")
+
+
+def test_a_late_401_does_not_end_the_next_session(
+    central_shop: CentralShop, visit: Visit
+) -> None:
+    first, second = two_tabs(central_shop, visit, "late.refusal")
+    hold_response(first, "DELETE /api/session")
+    hold_response(second, "GET /api/orders")
+    first.click("#leave")
+    until_held(first)
+    second.click("#pages a[href='#orders']")
+    until_held(second)
+    release_response(first)
+    notice(first, "signed-out")
+    sign_in(first, "late.refusal", "#sign-in")
+    second.wait_for("#main a[href='#design']")  # The empty list offers a candle.
+    release_response(second)
+    second.go("account")
+    second.type("#profile-address", "12 Tallow Lane")
+    second.click("#save-address")
+    notice(second, "address-saved")
 
 
 def test_failures_are_shown_in_plain_words_and_unexpected_ones_are_logged(

@@ -165,6 +165,7 @@ export const DONE = {
   redirect: "goes to the new address",
 };
 
+export const OTHER_TAB = "You signed out, or changed account, in another tab.";
 export const PLAY_MONEY = "Play money, which is worth nothing";
 
 export const NOTHING_SENT = "This shop is a demonstration: no candle is sent.";

@@ -17,6 +17,7 @@ const LATE_MS = 1_000; // Before another entrance is tried too; most lead to the
 const NOTHING_DONE = ["overloaded", "database_unavailable"]; // 5xx errors that had no effect.
 
 export const tokenOf = () => inTab.get(TOKEN) ?? inBrowser.get(SESSION);
+const currentSession = () => tokenOf() ?? inBrowser.get(CSRF);
 
 export class Api {
   #entrances;
@@ -37,6 +38,7 @@ export class Api {
   // Reads, and writes that carry a reference, may be sent to several entrances.
   async ask(method, path, body = undefined) {
     const isRead = method === "GET";
+    const session = currentSession();
     const { all } = this.#entrances;
     const isIdempotent = isRead || body?.reference || body?.orders;
     const ask = (entrance) => {
@@ -49,7 +51,8 @@ export class Api {
       throw isRead ? new NoAnswer("the shop does not answer") : unknown;
     });
     if (!(found instanceof Refused)) return found;
-    if (found.reason === "not_signed_in") this.#onSessionEnd();
+    // A late 401 says nothing about a session that began after the request was sent.
+    if (found.reason === "not_signed_in" && [session, null].includes(currentSession())) this.#onSessionEnd();
     // What one entrance refused may still be done through another.
     throw isRead || !(failed.size + late.length) ? found : unknown;
   }

@@ -3,6 +3,7 @@
 
 import { logUnexpected } from "../errors.js";
 import { inBrowser } from "../kept.js";
+import { OTHER_TAB } from "../words.js";
 import * as signers from "./signers.js";
 import { checksummed } from "./transaction.js";
 import { connectedAccount, findWallets, WalletSigner, walletNamed, watch } from "./wallets.js";
@@ -51,7 +52,7 @@ export class Identity {
     const kept = signers.keptDemoSigner(this.#rpc, this.#chainId);
     const keepsWallet = this.signer instanceof WalletSigner && inBrowser.get(WALLET);
     if (!keepsWallet && kept?.address !== this.signer?.address) {
-      const words = this.signer ? "You signed out, or changed account, in another tab." : "";
+      const words = this.signer ? OTHER_TAB : "";
       this.#take(kept);
       this.#onChange("other-tab", words);
     }

@@ -8,19 +8,18 @@ import { Api, CSRF, SESSION, TOKEN, tokenOf, WRITTEN } from "../central/api.js";
 import { seal, unseal } from "../delivery.js";
 import { logUnexpected, OutcomeUnknown } from "../errors.js";
 import { inBrowser, inTab } from "../kept.js";
-import { PLAY_MONEY } from "../words.js";
+import { OTHER_TAB, PLAY_MONEY } from "../words.js";
 
 const STOCK = "chandlery change of stock"; // The reference of a change that got no response.
+const SESSION_CHANGE = "chandlery session change";
 const PAGE = 100;
 const BOARD_REFRESH_MS = 3_000;
 
-// Firefox refuses the channel where storage is blocked; tabs then do not follow each other.
-function otherTabs() {
-  try {
-    return new BroadcastChannel("chandlery session");
-  } catch {
-    return { postMessage() {}, onmessage: null };
-  }
+// Tells the other tabs who is signed in now. A storage event, unlike a BroadcastChannel message,
+// cannot overtake the session that was stored before it.
+function tellOtherTabs(account) {
+  inBrowser.set(SESSION_CHANGE, JSON.stringify(account));
+  inBrowser.remove(SESSION_CHANGE);
 }
 
 export class CentralWorld {
@@ -32,7 +31,7 @@ export class CentralWorld {
   /** @type {(words: string, names: string) => void} See Servers. */
   onmove = () => {};
   #api;
-  #tabs = otherTabs();
+  #ended = null; // The account whose session a 401 response ended, until the cause is known.
 
   constructor(config) {
     this.config = config;
@@ -43,7 +42,9 @@ export class CentralWorld {
     this.me = null;
     const onMove = (words, names) => this.onmove(words, names);
     this.#api = new Api(config.entrances ?? [], onMove, () => this.#sessionEnded());
-    this.#tabs.onmessage = ({ data }) => this.#cookieChanged(data);
+    addEventListener("storage", ({ key, newValue }) => {
+      if (key === SESSION_CHANGE && newValue) this.#followOtherTab(JSON.parse(newValue));
+    });
   }
 
   async open() {
@@ -75,7 +76,7 @@ export class CentralWorld {
     if (inTab.get(TOKEN)) inTab.remove(TOKEN);
     else [CSRF, SESSION].forEach((name) => inBrowser.remove(name));
     [WRITTEN, STOCK].forEach((name) => inTab.remove(name));
-    this.me = null;
+    this.me = this.#ended = null;
   }
 
   get who() {
@@ -87,13 +88,13 @@ export class CentralWorld {
     return this.me ? `${this.me.account} (${this.me.name})` : null;
   }
 
-  // Somebody signed in or out in another tab.
-  async #cookieChanged({ account }) {
-    if (inTab.get(TOKEN) || account === (this.me?.account ?? null)) return;
-    const wasHere = this.me !== null;
-    this.me = null;
+  // Somebody signed in or out in another tab. A request of this tab may have got a 401 first.
+  async #followOtherTab(account) {
+    const before = this.who ?? this.#ended;
+    if (inTab.get(TOKEN) || account === this.who || (account ?? before) === null) return;
+    this.me = this.#ended = null;
     if (account !== null) await this.#recognise().catch(logUnexpected);
-    this.onchange("other-tab", wasHere ? "You signed out, or changed account, in another tab." : "");
+    this.onchange("other-tab", before === null || before === account ? "" : OTHER_TAB);
   }
 
   signIn(name, password) {
@@ -125,7 +126,7 @@ export class CentralWorld {
     if (!this.#api.usesCookies) inBrowser.set(SESSION, answer.token);
     else inBrowser.set(CSRF, answer.csrf_token);
     this.me = answer;
-    this.#tabs.postMessage({ account: answer.account });
+    tellOtherTabs(answer.account);
   }
 
   async leave() {
@@ -138,7 +139,7 @@ export class CentralWorld {
   #signedOut() {
     const isStaff = inTab.get(TOKEN) !== null;
     this.#forget();
-    if (!isStaff) this.#tabs.postMessage({ account: null });
+    if (!isStaff) tellOtherTabs(null);
   }
 
   feeFor = async () => () => 0n;
@@ -336,7 +337,9 @@ export class CentralWorld {
 
   #sessionEnded() {
     if (!this.me) return;
+    const ended = inTab.get(TOKEN) ? null : this.who; // Other tabs cannot end a staff session.
     this.#forget();
+    this.#ended = ended;
     this.onchange();
   }
 }
