@@ -26,7 +26,7 @@ REST = not (long or lint) and (system or slow)
 LINT_FILES = $(shell grep -rl --include='test_*.py' pytest.mark.lint tests)
 
 .DEFAULT_GOAL := help
-.PHONY: help compare install native programs picture reference republish test test-all test-rest test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
+.PHONY: help compare install native programs picture reference results republish test test-all test-rest test-rust test-long check fresh bench-engine bench-parts network simulate chaos flood overload soak lock clean .provided .compiled
 
 help: ## show this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
@@ -93,7 +93,10 @@ picture: $(VENV)/.tools .provided ## regenerate the README's picture and the rec
 reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
 	$(BIN)/python -m tools.reference
 
-republish: $(VENV)/.installed ## regenerate docs/results and the README's results from the stored data
+results: $(VENV)/.tools .provided ## measure and publish all results; takes two hours on an idle machine, and can be resumed
+	@$(BIN)/python -m tools.results
+
+republish: $(VENV)/.installed ## regenerate every published figure from the data in docs/results
 	$(BIN)/python -m tools.republish
 
 chaos: $(VENV)/.tools .provided ## kill, pause and partition real nodes under load for MINUTES

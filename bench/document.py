@@ -181,6 +181,8 @@ def _html_cell(cell: Cell | str, is_number: bool) -> str:
     # Wrap a trailing confidence interval in <small>, so that a line break cannot split
     # it.
     text = re.sub(r" (\[[\d., ]+\])$", r" <small>\1</small>", escape(cell.text))
+    # Keep a number on the same line as its unit.
+    text = re.sub(r"[\d.,]*\d (?:m?s\b|%)", r'<span class="unit">\g<0></span>', text)
     return f"<td{_class(names)}{sort}>{text}</td>"
 
 

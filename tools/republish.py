@@ -1,13 +1,15 @@
-"""Regenerates the pages under docs/results, and the README's results, from their data.
+"""Regenerates every published figure from the data that is stored in docs/results.
 
-    python -m tools.republish
+    make republish
 
-Run it after publishing a run or changing the text of reports, and review the diff: the
+This writes the pages in docs/results, and the generated blocks of README.md and
+docs/performance.md. Run it after changing the text of reports, and review the diff: the
 published pages are the golden test of the reports' wording. The measured data is never
-changed.
+changed; `make results` replaces it.
 """
 
 import re
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,107 +18,218 @@ from chandlery.bench.analysis.run import RunResult, TargetResult, read_run
 from chandlery.bench.document import (
     NOT_AVAILABLE,
     Block,
+    Bullets,
     Row,
     Section,
     Table,
     Text,
     as_markdown,
+    listed,
     milliseconds,
     number,
-    plural,
     quantile_name,
 )
 from chandlery.bench.report.answer import plain_name
 from chandlery.bench.report.headline import (
     FAULT_NAMES,
-    lost_cell,
     median_cell,
     offered_per_s,
     outage_cell,
     throughput_cell,
 )
-from chandlery.bench.report.page import headline_charts, publish
-from chandlery.bench.results.folder import MANIFEST, RunFolder
+from chandlery.bench.report.limits import limits_of
+from chandlery.bench.report.page import (
+    headline_charts,
+    machine_of,
+    page_of,
+    publish,
+    release_of,
+)
+from chandlery.bench.report.sections import QUESTION, count_cell, repetition_of
+from chandlery.bench.report.trust import trust_table
+from chandlery.bench.results.folder import RunFolder, read_json
 
 ROOT = Path(__file__).parents[1]
-README = ROOT / "README.md"
 RESULTS = ROOT / "docs" / "results"
+COMPONENT_FIGURES = RESULTS / "components.json"
+SCENARIOS = ("standard", "world", "holiday")
+"""The published scenarios. The README summarizes the first one."""
 GENERATED = re.compile(r"(<!-- results:[^\n]*\n).*(<!-- end of results -->)", re.DOTALL)
-"""The part of the README that is generated, with its two marker lines."""
+"""The generated block of a hand-written page, with its two marker lines."""
+NOT_MEASURED = "not measured"
+Runs = Mapping[str, RunResult]
 
 
-def published_folders() -> list[Path]:
-    """Return the folder of each published run."""
-    return sorted(manifest.parent for manifest in RESULTS.rglob(MANIFEST))
+def store_run(name: str, source: Path) -> None:
+    """Publish the benchmark run in `source` as the run of the scenario `name`."""
+    publish(read_run(RunFolder.open(source)), RESULTS / name)
 
 
-def headline_run() -> RunResult:
-    """Return the benchmark run that the README summarizes: the first published run that
-    has both a throughput sweep and a fault experiment.
-    """
-    runs = (read_run(RunFolder.open(folder)) for folder in published_folders())
-    return next(run for run in runs if run.scenario.knee and experiments_of(run))
+def published_runs() -> Runs:
+    """Return the published run of each scenario."""
+    return {name: read_run(RunFolder.open(RESULTS / name)) for name in SCENARIOS}
 
 
-def readme_text() -> str:
-    """Return the README with its table and chart computed from the published run."""
-    run = headline_run()
-    folder = run.folder.resolve().relative_to(ROOT.resolve()).as_posix()
-    chart = headline_charts(run)[-1]
-    header = [
-        "Setup",
-        "Maximum throughput, orders/s",
-        "Order latency p50, ms",
-        "CPU per order, ms",
-        f"Outage after a {FAULT_NAMES[experiments_of(run)[0].kind]}",
-        "Orders lost",
-    ]
-    blocks: list[Block] = [
-        Table(header, [_row(run, target) for target in run.measured], is_numeric=True),
-        Text(_conditions(run, folder)),
-        replace(chart, file=f"{folder}/{chart.file}"),
-    ]
+def pages(runs: Runs) -> dict[Path, str]:
+    """Return the text that each wholly or partly generated page should have."""
+    shared = shared_limits(runs)
+    readme, performance = ROOT / "README.md", ROOT / "docs" / "performance.md"
+    return {
+        **{run.folder / "README.md": page_of(run, shared) for run in runs.values()},
+        RESULTS / "README.md": index_page(runs),
+        readme: _with_block(readme, readme_blocks(runs[SCENARIOS[0]])),
+        performance: _with_block(performance, component_blocks(COMPONENT_FIGURES)),
+    }
+
+
+def _with_block(page: Path, blocks: Sequence[Block]) -> str:
     block = as_markdown([Section("", blocks)])
-    text = README.read_text(encoding="utf-8")
+    text = page.read_text(encoding="utf-8")
     return GENERATED.sub(lambda found: f"{found[1]}\n{block}\n{found[2]}", text)
+
+
+# The index of docs/results
+
+
+def shared_limits(runs: Runs) -> dict[str, list[str]]:
+    """Return each caveat that applies to several runs, with the names of those runs."""
+    names: dict[str, list[str]] = {}
+    for name, run in runs.items():
+        for line in limits_of(run):
+            names.setdefault(line, []).append(name)
+    return {line: some for line, some in names.items() if len(some) > 1}
+
+
+def index_page(runs: Runs) -> str:
+    """Return the page that lists the runs, and holds what their pages would repeat."""
+    rows: list[Row] = [
+        [
+            *(f"[{name}]({name}/README.md)", run.scenario.summary),
+            release_of(run.manifest),
+            *(machine_of(run.manifest), _invalid_trials(run)),
+        ]
+        for name, run in runs.items()
+    ]
+    limits = [
+        line if len(names) == len(runs) else f"{line} (Only {listed(names)}.)"
+        for line, names in shared_limits(runs).items()
+    ]
+    trust = [trust_table(run) for run in runs.values()]
+    by_target = {row[0]: row for table in trust for row in table.rows}
+    first: list[Block] = [
+        Table(("run", "scenario", "release", "machine", "invalid trials"), rows),
+        Text(
+            "`make results` measures and publishes these runs. A trial is repeated "
+            "only if it was interrupted or [invalid](../methodology.md#valid-trials). "
+            "[Component performance](../performance.md) has the other figures."
+        ),
+    ]
+    return "# Results\n\n" + as_markdown(
+        [
+            Section("", first),
+            Section("Shared limits", [Bullets(limits)]),
+            Section(
+                "Trust", [Text(QUESTION), replace(trust[0], rows=[*by_target.values()])]
+            ),
+        ]
+    )
+
+
+def _invalid_trials(run: RunResult) -> str:
+    trials = [(target, trial) for target in run.measured for trial in target.trials]
+    repeated = [repetition_of(*pair) for pair in trials if not pair[1].is_valid]
+    count = sum(trial is not None for trial in repeated)
+    return f"{len(repeated)} of {len(trials)}" + f"; {count} repeated" * bool(repeated)
+
+
+# The README's table and chart
+
+
+def readme_blocks(run: RunResult) -> list[Block]:
+    """Return the README's table, the conditions of its figures, and its chart."""
+    folder = f"docs/results/{SCENARIOS[0]}"
+    experiments = experiments_of(run)
+    fault = FAULT_NAMES[experiments[0].kind] if experiments else "failure"
+    header = (
+        *("Setup", "Maximum sustained throughput, orders/s"),
+        *("Order latency p50, ms", "p99, ms"),
+        *(f"Outage after a {fault}", "Detection timeout", "Orders lost"),
+    )
+    charts = headline_charts(run)[-1:]
+    return [
+        Table(header, [_row(run, target) for target in run.targets], is_numeric=True),
+        Text(f"{_conditions(run)} See the [full report]({folder}/README.md)."),
+        *(replace(chart, file=f"{folder}/{chart.file}") for chart in charts),
+    ]
 
 
 def _row(run: RunResult, target: TargetResult) -> Row:
     trials = target.at(run.shared_loads[0])
-    outage = experiments_of(run)[0].worst(target.name)
+    outage = next((one.worst(target.name) for one in experiments_of(run)), None)
     cells = [
         f"{plain_name(target)} (`{target.name}`)",
         throughput_cell(run, target),
         median_cell(trials, "order_latency_ms_p50"),
-        median_cell(trials, "cpu_ms_per_order"),
+        median_cell(trials, "order_latency_ms_p99"),
         outage and outage_cell(outage),
-        outage and lost_cell(outage),
+        outage and (outage.detection or NOT_AVAILABLE),
+        count_cell([t.orders for t in target.trials], "lost")
+        if target.trials
+        else None,
     ]
-    return [cell or NOT_AVAILABLE for cell in cells]
+    return [cell or NOT_MEASURED for cell in cells]
 
 
-def _conditions(run: RunResult, folder: str) -> str:
+def _conditions(run: RunResult) -> str:
     trials = [t for target in run.measured for t in target.at(run.shared_loads[0])]
-    slo, machine = run.scenario.sweep_objective, run.manifest["machine"]
-    return (
-        "Maximum throughput is the highest rate with a "
-        f"{quantile_name(slo.order_quantile)} order latency within "
-        f'{milliseconds(slo.order_latency_ms)}; it reads "at least" if the run did '
-        "not reach a setup's limit. Latency and CPU time are medians at "
-        f"{number(offered_per_s(trials))} orders/s, with confidence intervals in "
-        f"brackets. The run used chandlery {run.manifest['packages']['chandlery']} on "
-        f"{plural(machine['cores'], 'core')} of {machine['cpu']}. The "
-        f"[full report]({folder}/README.md) gives the load and number of trials for "
-        "each figure."
+    slo = run.scenario.sweep_objective
+    release = release_of(run.manifest)
+    sentences = (
+        f"Throughput is the highest rate with a {quantile_name(slo.order_quantile)} "
+        f"order latency within {milliseconds(slo.order_latency_ms)}.",
+        f"Latencies are medians over trials at {number(offered_per_s(trials))} "
+        "orders/s, with confidence intervals in brackets."
+        if trials
+        else "",
+        "Lost orders are counted over all trials.",
+        f"The run used {release} on {machine_of(run.manifest)}.",
     )
+    return " ".join(filter(None, sentences))
+
+
+# The figures of docs/performance.md
+
+
+def component_blocks(path: Path) -> list[Block]:
+    """Return the table of the component figures that are stored in `path`."""
+    if not path.exists():
+        return [Text("There is no measurement yet. `make results` makes one.")]
+    data = read_json(path)
+    rows: list[Row] = [
+        [
+            *(figure["metric"], f"{number(figure['value'])} {figure['unit']}"),
+            f"[{figure['tool']}](../tools/{figure['tool']}.py)",
+        ]
+        for figure in data["figures"]
+    ]
+    machine = data["machine"]
+    return [
+        Text(
+            f"`make results` measured {release_of(data)} on "
+            f"{machine_of(data)}, with Python {machine['python']}."
+        ),
+        Table(("Metric", "Value", "Method"), rows),
+    ]
 
 
 def main() -> None:
-    """Regenerate the pages and print their paths."""
-    for folder in published_folders():
-        print(publish(read_run(RunFolder.open(folder)), folder))
-    README.write_text(readme_text(), encoding="utf-8")
-    print(README)
+    """Regenerate the pages and their charts, and print the pages' paths."""
+    runs = published_runs()
+    for run in runs.values():
+        publish(run, run.folder)
+    for path, text in pages(runs).items():
+        path.write_text(text, encoding="utf-8")
+        print(path.relative_to(ROOT))
 
 
 if __name__ == "__main__":

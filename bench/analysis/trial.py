@@ -39,6 +39,7 @@ from chandlery.bench.analysis.statistics import (
 from chandlery.bench.results.folder import NS_PER_S, RawTrial, Record, chosen
 from chandlery.bench.workload.scenario import (
     DECLARED,
+    HOURS,
     Phases,
     Scenario,
     Validity,
@@ -457,6 +458,20 @@ class OperationResult:
 
 
 @dataclass(frozen=True, slots=True)
+class Period:
+    """The orders that began in one period of a trial with a varying arrival rate.
+
+    `at_s` is the middle of the period, and `orders_per_s` counts acknowledged orders. A
+    percentile is None if the period has too few orders for it.
+    """
+
+    at_s: float
+    orders_per_s: float
+    p50_ms: float | None
+    p95_ms: float | None
+
+
+@dataclass(frozen=True, slots=True)
 class TrialResult:
     """The results of one trial. `orders` is None if the stored orders could not be read
     back from the target; it is then unknown whether any were lost.
@@ -487,6 +502,7 @@ class TrialResult:
     objective: Judgement
     failures: list[Failure]
     places: list[PlaceResult] = field(default_factory=list)
+    periods: list[Period] = field(default_factory=list)
 
     @property
     def is_valid(self) -> bool:
@@ -555,7 +571,23 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         objective=judge(scenario.objective, baseline, raw.lag),
         failures=failures_of(raw.records, _first_fault_s(raw)),
         places=places_of(raw.records, baseline, scenario, _first_fault_s(raw)),
+        periods=_periods(orders, phases) if len(scenario.arrivals) > 1 else [],
     )
+
+
+def _periods(orders: Sequence[Record], phases: Phases) -> list[Period]:
+    """Divide the baseline's orders into as many periods as a day has hours."""
+    length_s = phases.baseline_s / HOURS
+    groups: list[list[Record]] = [[] for _ in range(HOURS)]
+    for order in orders:
+        hour = int((order.intended_ns / NS_PER_S - phases.warmup_s) / length_s)
+        groups[min(hour, HOURS - 1)].append(order)
+    periods = []
+    for hour, group in enumerate(groups):
+        found = _operation("place_order", group)
+        at_s, ms = phases.warmup_s + (hour + 0.5) * length_s, found.latency.quantiles_ms
+        periods.append(Period(at_s, found.ok / length_s, ms[0.5], ms[0.95]))
+    return periods
 
 
 def in_phase(

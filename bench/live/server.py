@@ -33,6 +33,7 @@ from chandlery.bench.results.descriptor import drawing_of, plain_name_of
 from chandlery.bench.results.folder import (
     BY_HAND,
     PLACES,
+    PROBE,
     TRIAL,
     WHOLE,
     RunFolder,
@@ -86,8 +87,7 @@ class WatchedTarget:
         """Read new request samples, and reconnect if the deployment has a new
         supervisor process.
         """
-        trials = self._run.numbered(self.name, TRIAL)
-        newest = trials[-1][1] if trials else None
+        newest = self._newest()
         if newest is not None and newest != self._trial:
             self._trial, self._shoppers = newest, Shoppers(newest)
             self._changes, self._broken_s = [], None
@@ -107,6 +107,13 @@ class WatchedTarget:
                 self._facts["descriptor"], folder, failures=self._failures
             )
 
+    def _newest(self) -> Path | None:
+        """Return the folder of the latest trial or load sweep measurement."""
+        numbered = (self._run.numbered(self.name, kind) for kind in (TRIAL, PROBE))
+        last = [some[-1][1] for some in numbered if some]
+        unfinished = [path for path in last if not (path / WHOLE).exists()]
+        return max(unfinished or last, key=os.path.getmtime, default=None)
+
     async def close(self) -> None:
         """Disconnect from the running deployment."""
         if self._observer is not None:
@@ -115,10 +122,12 @@ class WatchedTarget:
 
     @property
     def phase(self) -> str:
-        """The state of the latest benchmark trial: "waiting", "running" or "done"."""
+        """The state of the latest trial or sweep: "waiting", "running" or "done"."""
         if self._trial is None:
             return "waiting"
-        return "done" if (self._trial / WHOLE).exists() else "running"
+        # A sweep continues between its measurements for as long as the target is up.
+        is_sweep = self._trial.name.startswith(PROBE) and self._control is not None
+        return "done" if (self._trial / WHOLE).exists() and not is_sweep else "running"
 
     async def state(self) -> dict[str, Any]:
         """Return the data that the live page shows for this deployment."""

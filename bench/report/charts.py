@@ -19,6 +19,7 @@ from chandlery.bench.analysis.run import (
     by_rate,
     pooled,
 )
+from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.document import (
     Chart,
@@ -49,6 +50,8 @@ NINES = (0.5, 0.9, 0.99, 0.999, 0.9999)
 BEFORE_S = 5
 """A failure timeline starts this many seconds before the fault."""
 THROUGHPUT_SVG, FAILURE_SVG = "throughput.svg", "failure.svg"
+LATENCY_SVG, DAY_SVG = "latency.svg", "day.svg"
+PUBLISHED_SVGS = (THROUGHPUT_SVG, FAILURE_SVG, LATENCY_SVG, DAY_SVG)
 
 
 def colours_of(result: RunResult) -> dict[str, str]:
@@ -135,6 +138,65 @@ def _medians(probes: Sequence[ProbeResult]) -> tuple[float, float | None, float 
     )
 
 
+def latency_chart(result: RunResult) -> Chart | None:
+    """Return a chart of the order latency's percentiles at the first load. Return None
+    if no target has enough orders for two percentiles.
+    """
+    curves: dict[str, list[tuple[float, float]]] = {}
+    for target in result.measured:
+        trials = target.at(result.load_names[0])
+        orders = [o for trial in trials if (o := trial.operations.get("place_order"))]
+        for quantile in QUANTILES:
+            known = [ms for o in orders if (ms := o.latency.quantiles_ms[quantile])]
+            if known and len(known) == len(trials):
+                curves.setdefault(target.name, []).append((quantile, median(known)))
+    if all(len(curve) < 2 for curve in curves.values()):
+        return None
+    colours = {name: colours_of(result)[name] for name in curves}
+    plot, data = _percentile_plot(curves, colours, 170)
+    caption = "Order latency without faults, as the median over the valid trials."
+    title = "Order latency by percentile"
+    return _published(LATENCY_SVG, title, caption, [plot], colours, data)
+
+
+def day_chart(result: RunResult) -> Chart | None:
+    """Return a chart of order latency and throughput over time, from each target's
+    first valid trial. Return None if the arrival rate was constant.
+    """
+    periods = {
+        target.name: trial.periods
+        for target in result.measured
+        for trial in target.at(result.load_names[0])[:1]
+        if trial.periods
+    }
+    if not periods:
+        return None
+    every = [(name, one) for name, some in periods.items() for one in some]
+    x = linear("seconds since the start of the load", (p.at_s for _, p in every))
+    latencies = (ms for _, p in every for ms in (p.p50_ms, p.p95_ms) if ms)
+    above = Plot(x, logarithmic("order latency, ms", latencies), 170)
+    below = Plot(x, linear("orders/s", (p.orders_per_s for _, p in every)), 80)
+    colours = {name: colours_of(result)[name] for name in periods}
+    for name, some in periods.items():
+        colour = colours[name]
+        above.line([(p.at_s, p.p50_ms) for p in some if p.p50_ms], colour, dashed=True)
+        above.line([(p.at_s, p.p95_ms) for p in some if p.p95_ms], colour)
+        below.line([(p.at_s, p.orders_per_s) for p in some], colour)
+    rows: list[Row] = [
+        [name, *map(number, (p.at_s, p.orders_per_s, p.p50_ms, p.p95_ms))]
+        for name, p in every
+    ]
+    return _published(
+        DAY_SVG,
+        "Latency and throughput over time",
+        "Solid: p95. Dashed: p50. A line leaves out the periods with too few orders. "
+        "The throughput lines coincide while all targets keep up with the load.",
+        [above, below],
+        colours,
+        Table(("target", "second", "orders/s", "p50, ms", "p95, ms"), rows),
+    )
+
+
 def fault_chart(
     result: RunResult, experiment: Experiment | None = None
 ) -> Chart | None:
@@ -204,6 +266,23 @@ def percentile_chart(result: RunResult, operation: str, load: str, title: str) -
         target.name: pooled(target.at(load), operation).curve
         for target in result.measured
     }
+    colours = colours_of(result)
+    plot, data = _percentile_plot(curves, colours, 330)
+    return Chart(
+        title,
+        "From the intended start to the acknowledgement, over the baselines of all "
+        "trials. A line ends where fewer than ten samples lie beyond it.",
+        legend(colours) + plot.html(),
+        data,
+    )
+
+
+def _percentile_plot(
+    curves: Mapping[str, Sequence[tuple[float, float]]],
+    colours: Mapping[str, str],
+    height_px: int,
+) -> tuple[Plot, Table]:
+    """Plot each target's (quantile, milliseconds) pairs, and list them in a table."""
     told = [(name, q, ms) for name, curve in curves.items() for q, ms in curve]
     nines = [(_nines(nine), f"{nine * 100:g} %") for nine in NINES]
     far = max((_nines(q) for _, q, _ in told), default=1.0) * 1.03
@@ -211,20 +290,12 @@ def percentile_chart(result: RunResult, operation: str, load: str, title: str) -
     plot = Plot(
         Axis("percentile", 0, far, ticks),
         logarithmic("latency, ms (log)", (ms for *_, ms in told)),
+        height_px,
     )
-    colours = colours_of(result)
     for name, curve in curves.items():
         plot.line([(_nines(q), ms) for q, ms in curve], colours[name], dots=6)
-    return Chart(
-        title,
-        "From the intended start to the acknowledgement, over the baselines of all "
-        "trials. A line ends where fewer than ten samples lie beyond it.",
-        legend(colours) + plot.html(),
-        Table(
-            ("target", "percentile", "latency, ms"),
-            [[name, f"{q * 100:g} %", number(ms)] for name, q, ms in told],
-        ),
-    )
+    rows = [[name, f"{q * 100:g} %", number(ms)] for name, q, ms in told]
+    return plot, Table(("target", "percentile", "latency, ms"), rows)
 
 
 def _nines(quantile: float) -> float:

@@ -1,7 +1,7 @@
 """Writes a run's report for a browser, as a Markdown page, and for a terminal.
 
     write_page(result, run.path / "report.html")
-    publish(result, Path("docs/results"))
+    publish(result, Path("results"))
     print("\\n".join(summary_lines(result)))
 
 All three formats open with the same sentence, table and caveats. The HTML page loads
@@ -13,10 +13,12 @@ too large for a repository.
 import json
 import shutil
 import time
+from collections.abc import Collection, Mapping
 from html import escape
 from importlib.resources import files
 from pathlib import Path
 from textwrap import wrap
+from typing import Any
 
 from chandlery.bench.analysis.cost import COST_FILE
 from chandlery.bench.analysis.run import (
@@ -43,10 +45,11 @@ from chandlery.bench.document import (
 )
 from chandlery.bench.report.answer import advice_of, answer, is_smoke_run, problems_of
 from chandlery.bench.report.charts import (
-    FAILURE_SVG,
-    THROUGHPUT_SVG,
+    PUBLISHED_SVGS,
+    day_chart,
     fault_chart,
     knee_chart,
+    latency_chart,
 )
 from chandlery.bench.report.figures import medians_of
 from chandlery.bench.report.headline import headline_table
@@ -65,6 +68,10 @@ BRACKETS = (
     "Brackets are confidence intervals: at least 95 % for medians, 90 % for ratios."
 )
 REPRODUCE = f"chandlery bench reproduce {MANIFEST}"
+SEE_INDEX = (
+    "The [shared limits](../README.md#shared-limits) and "
+    "[trust assumptions](../README.md#trust) also apply."
+)
 TERMINAL_LIMITS = 3
 TERMINAL_WIDTH = 88
 
@@ -81,17 +88,31 @@ def headline_charts(result: RunResult) -> list[Chart]:
     """Return the charts at the top of the report. Each is also available as a
     standalone image, through its `svg` and `file` attributes.
     """
-    return [chart for chart in (knee_chart(result), fault_chart(result)) if chart]
+    first = knee_chart(result) or latency_chart(result)
+    return [c for c in (first, day_chart(result), fault_chart(result)) if c]
+
+
+def release_of(manifest: Mapping[str, Any]) -> str:
+    """Name the measured release, and its commit if the run's manifest records one."""
+    release = f"chandlery {manifest['packages'].get('chandlery', '(unknown release)')}"
+    commit = manifest.get("commit")
+    return f"{release} (commit {commit[:8]})" if commit else release
+
+
+def machine_of(manifest: Mapping[str, Any]) -> str:
+    """Name the processor of a run's machine and its number of cores."""
+    machine = manifest["machine"]
+    return f"{plural(machine['cores'], 'core')} of {machine['cpu']}"
 
 
 def _conditions(result: RunResult) -> str:
-    manifest, machine = result.manifest, result.manifest["machine"]
+    manifest = result.manifest
     return " · ".join(
         [
             f"Scenario {result.scenario.name}",
-            f"chandlery {manifest['packages'].get('chandlery', '(unknown release)')}",
-            f"{plural(machine['cores'], 'core')} of {machine['cpu']}",
-            machine["kernel"],
+            release_of(manifest),
+            machine_of(manifest),
+            manifest["machine"]["kernel"],
             time.strftime("%Y-%m-%d", time.gmtime(manifest["started_at"])),
             f"seed {manifest['seed']}",
         ]
@@ -103,8 +124,9 @@ def _with_note(table: Table) -> list[Block]:
     return [table, Text(BRACKETS if has_intervals else "", "soft")]
 
 
-def _limits(result: RunResult) -> list[Block]:
-    lines = main_limits(result)
+def _limits(result: RunResult, shared: Collection[str] = ()) -> list[Block]:
+    lines = [line for line in main_limits(result) if line not in shared]
+    lines += [SEE_INDEX] * bool(shared)
     return [Heading("Limits"), Bullets(lines)] if lines else []
 
 
@@ -212,7 +234,7 @@ def publish(result: RunResult, folder: Path) -> Path:
     if not result.is_abridged:
         write_json(folder / FIGURES, medians_of(result))
     published = read_run(RunFolder.open(folder))
-    for name in (THROUGHPUT_SVG, FAILURE_SVG) if had_page else ():
+    for name in PUBLISHED_SVGS if had_page else ():
         (folder / name).unlink(missing_ok=True)
     for chart in headline_charts(published):
         (folder / chart.file).write_text(chart.svg, encoding="utf-8")
@@ -221,8 +243,13 @@ def publish(result: RunResult, folder: Path) -> Path:
     return page
 
 
-def page_of(result: RunResult) -> str:
-    """Return the report as Markdown."""
+def page_of(result: RunResult, shared: Collection[str] = ()) -> str:
+    """Return the report as Markdown.
+
+    If several runs are published together, `shared` holds the caveats that their index
+    page lists. The report then links to that page for these caveats and for the trust
+    assumptions.
+    """
     headline, reason = answer(result)
     names = [MANIFEST, "scenario.toml", FIGURES] + [RESULTS] * (not result.is_abridged)
     names += [COST_FILE] * (result.folder / COST_FILE).is_file()
@@ -232,13 +259,13 @@ def page_of(result: RunResult) -> str:
         Bullets(problems_of(result)),
         *_with_note(headline_table(result)),
         *headline_charts(result),
-        *_limits(result),
+        *_limits(result, shared),
         Text(
             f"Reproduce: `{REPRODUCE}`. "
             f"Data: {', '.join(f'[{name}]({name})' for name in names)}."
         ),
     ]
-    published = [section for section in sections_of(result) if section.published]
+    published = [one for one in sections_of(result, shared) if one.published]
     return f"# {title_of(result)}\n\n{as_markdown([Section('', first), *published])}"
 
 

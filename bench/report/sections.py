@@ -1,7 +1,7 @@
 """Builds the detail sections of a benchmark report, which follow its summary."""
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from html import escape
 from importlib.resources import files
@@ -15,7 +15,7 @@ from chandlery.bench.analysis.objective import Failure, added_up
 from chandlery.bench.analysis.orders import WRONG, OrderVerdict
 from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
-from chandlery.bench.analysis.trial import OperationResult
+from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.document import (
     FIGURE_NAMES,
     NOT_AVAILABLE,
@@ -76,11 +76,14 @@ uses these values if a run did not record its core counts.
 """
 
 
-def sections_of(result: RunResult) -> list[Section]:
-    """Return the report's detail sections, in reading order."""
+def sections_of(result: RunResult, shared: Collection[str] = ()) -> list[Section]:
+    """Return the report's detail sections, in reading order. `page.page_of` explains
+    `shared`.
+    """
     if result.is_abridged:
         return [_sweep(result), _medians(result), _costs(result)]
     further = limits_of(result)[len(main_limits(result)) :]
+    further = [line for line in further if line not in shared]
     return [
         places_section(result),
         _sweep(result),
@@ -91,7 +94,7 @@ def sections_of(result: RunResult) -> list[Section]:
         _costs(result),
         _unserved(result),
         _orders(result),
-        Section("Trust", [Text(QUESTION), trust_table(result)], published=True),
+        Section("Trust", [Text(QUESTION), trust_table(result)], published=not shared),
         Section("Further limits", [Bullets(further)], published=True),
         Section("Rejected trials", [_rejected(result)], published=True),
         _method(result),
@@ -470,17 +473,22 @@ def _check_table(result: RunResult) -> Table:
     return Table(("target", "check", "result", "figures"), rows)
 
 
+def repetition_of(target: TargetResult, trial: TrialResult) -> TrialResult | None:
+    """Return the trial that repeated an invalid trial, or None if there was none."""
+    key = trial.load_name, trial.repetition
+    later = (one for one in target.trials if one.number > trial.number)
+    return next((one for one in later if (one.load_name, one.repetition) == key), None)
+
+
 def _rejected(result: RunResult) -> Table:
-    rows: list[Row] = [
-        [
-            *(target.name, str(trial.number), trial.load_name),
-            "; ".join(gate.sentence for gate in trial.gates if not gate.holds),
-        ]
-        for target in result.measured
-        for trial in target.trials
-        if not trial.is_valid
-    ]
-    return Table(("target", "trial", "load", "reason"), rows)
+    rows: list[Row] = []
+    for target in result.measured:
+        for trial in (trial for trial in target.trials if not trial.is_valid):
+            why = "; ".join(gate.sentence for gate in trial.gates if not gate.holds)
+            again = repetition_of(target, trial)
+            then = "no" if again is None else f"as trial {again.number}"
+            rows.append([target.name, str(trial.number), trial.load_name, why, then])
+    return Table(("target", "trial", "load", "reason", "repeated"), rows)
 
 
 def _method(result: RunResult) -> Section:

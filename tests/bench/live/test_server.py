@@ -69,6 +69,20 @@ async def test_orders_are_shown_as_they_are_written(
     assert (await state_of(client, "single"))["phase"] == "done"
 
 
+async def test_a_target_is_not_done_while_its_load_sweep_runs(
+    client: TestClient[Any, Any], run: RunFolder
+) -> None:
+    assert (await state_of(client, "single"))["phase"] == "done"
+    probe = run.probe("single", 99)
+    writer = LineWriter(probe / HISTORY)
+    writer.record(record(0, 10.0))
+    writer.close()
+    found = await state_of(client, "single")
+    assert (found["phase"], found["sold"]) == ("running", 1)
+    write_json(probe / WHOLE, {})
+    assert (await state_of(client, "single"))["phase"] == "done"
+
+
 async def test_what_is_broken_by_hand_never_counts(
     client: TestClient[Any, Any], run: RunFolder, tmp_path: Path
 ) -> None:

@@ -8,34 +8,91 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import FIGURES, RESULTS, analyse_run, read_run
+from chandlery.bench.document import Section, as_markdown
 from chandlery.bench.report.answer import ABRIDGED
 from chandlery.bench.report.figures import medians_of
+from chandlery.bench.report.limits import limits_of
 from chandlery.bench.report.page import headline_charts, page_of, publish
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import make_run, make_series
 from tests.bench.test_cli import bench
 from tests.common.wording import figures_in
-from tools.republish import headline_run, published_folders, readme_text
+from tools import republish
 
 ROOT = Path(__file__).parents[3]
-PUBLISHED = published_folders()
+STANDARD = republish.RESULTS / "standard"
 
 
-@pytest.mark.parametrize("folder", PUBLISHED, ids=lambda folder: folder.name)
+@pytest.fixture(scope="module")
+def runs():
+    return republish.published_runs()
+
+
 @pytest.mark.lint
-def test_every_page_of_results_is_what_its_data_say(folder: Path) -> None:
+def test_every_published_figure_is_what_the_stored_data_say(runs) -> None:
     """The golden test of the reports' wording. After a change to what reports say,
-    regenerate the pages with `python -m tools.republish` and review the diff."""
-    result = read_run(RunFolder.open(folder))
-    assert not result.is_abridged
-    assert (folder / "README.md").read_text() == page_of(result)
-    assert read_json(folder / FIGURES) == json.loads(json.dumps(medians_of(result)))
-    charts = {chart.file: chart.svg for chart in headline_charts(result)}
-    assert {path.name: path.read_text() for path in folder.glob("*.svg")} == charts
+    regenerate the pages with `make republish` and review the diff."""
+    for path, text in republish.pages(runs).items():
+        assert path.read_text() == text, "run `make republish`"
+    for run in runs.values():
+        assert not run.is_abridged
+        medians = json.loads(json.dumps(medians_of(run)))
+        assert read_json(run.folder / FIGURES) == medians
+        charts = {chart.file: chart.svg for chart in headline_charts(run)}
+        assert charts
+        assert {svg.name: svg.read_text() for svg in run.folder.glob("*.svg")} == charts
+
+
+@pytest.mark.lint
+def test_only_the_published_scenarios_have_pages() -> None:
+    found = {path.parent.name for path in republish.RESULTS.rglob("manifest.json")}
+    assert found == set(republish.SCENARIOS)
+
+
+@pytest.mark.lint
+@pytest.mark.parametrize("page", ["README.md", "docs/performance.md"])
+def test_no_measurement_is_typed_outside_the_generated_block(page: str) -> None:
+    typed, blocks = republish.GENERATED.subn("", (ROOT / page).read_text())
+    assert blocks == 1
+    assert re.findall(r"\d (?:[µm]?s|orders/s|Mi?B|%|times)(?!\w)", typed) == []
+
+
+def test_each_limit_of_a_published_run_stands_once(runs) -> None:
+    pages = republish.pages(runs)
+    index = pages[republish.RESULTS / "README.md"]
+    for run in runs.values():
+        both = index + pages[run.folder / "README.md"]
+        assert {both.count(line) for line in limits_of(run)} == {1}
+
+
+def test_the_readme_says_which_figures_were_not_measured(tmp_path: Path) -> None:
+    run = analyse_run(make_series(tmp_path, {"single": [10.0] * 6}))
+    table = republish.readme_blocks(run)[0]
+    _, throughput, p50, _, *failure, lost = table.rows[0]
+    assert p50.startswith("10 [")
+    assert {throughput, *failure} == {republish.NOT_MEASURED}
+    assert lost.text == "0"
+
+
+def test_component_figures_name_their_commit_or_their_absence(tmp_path: Path) -> None:
+    path = tmp_path / "components.json"
+    [absent] = republish.component_blocks(path)
+    assert "no measurement" in absent.text
+    figure = {"tool": "soak", "metric": "Growth", "value": 12.345, "unit": "ms"}
+    data = {
+        "commit": "0123456789abcdef",
+        "machine": {"cpu": "Z80", "cores": 2, "python": "3.11.7"},
+        "packages": {"chandlery": "0.2.1"},
+        "figures": [figure],
+    }
+    path.write_text(json.dumps(data))
+    origin, table = republish.component_blocks(path)
+    assert "0.2.1 (commit 01234567) on 2 cores of Z80" in origin.text
+    assert table.rows[0][:2] == ["Growth", "12.3 ms"]
 
 
 def test_publishing_in_place_leaves_the_measured_data_alone(tmp_path: Path) -> None:
-    folder = shutil.copytree(ROOT / "docs/results/matched", tmp_path / "matched")
+    folder = shutil.copytree(STANDARD, tmp_path / "standard")
     before = (folder / RESULTS).read_bytes()
     result = read_run(RunFolder.open(folder))
     page = publish(result, folder).read_text()
@@ -44,19 +101,13 @@ def test_publishing_in_place_leaves_the_measured_data_alone(tmp_path: Path) -> N
     assert "](failure.svg)" in page
 
 
-@pytest.mark.lint
-def test_the_readme_shows_the_figures_of_a_published_run() -> None:
-    readme = (ROOT / "README.md").read_text()
-    assert readme == readme_text(), "run `make republish`"
-    run = headline_run()
-    rows = re.findall(r"(?m)^\|[^|]*\(`(.+)`\) \|(.*)", readme)
-    assert [name for name, _ in rows] == [target.name for target in run.measured]
+def test_the_readme_shows_the_same_figures_as_the_full_report(runs) -> None:
+    run = runs["standard"]
+    table = as_markdown([Section("", republish.readme_blocks(run)[:1])])
+    rows = re.findall(r"(?m)^\|[^|]*\(`(.+)`\) \|(.*)", table)
+    assert [name for name, _ in rows] == [target.name for target in run.targets]
     quoted = figures_in(" ".join(cells for _, cells in rows))
     assert set(quoted) <= set(figures_in(page_of(run)))
-
-
-def test_there_are_pages_of_results() -> None:
-    assert len(PUBLISHED) >= 6
 
 
 @pytest.mark.parametrize("kind", ["one trial", "several"])
@@ -107,9 +158,9 @@ def test_what_another_run_left_in_the_folder_is_not_told_as_this_ones(
 ) -> None:
     page = publish(analyse_run(make_run(tmp_path / "runs")), tmp_path / "page").parent
     (page / "cost.json").write_text("{}")
-    published = read_run(RunFolder.open(PUBLISHED[0]))
+    published = read_run(RunFolder.open(STANDARD))
     publish(published, page)
-    names = {path.name for path in PUBLISHED[0].iterdir() if path.is_file()}
+    names = {path.name for path in STANDARD.iterdir() if path.is_file()}
     assert {path.name for path in page.iterdir()} == names
     assert (page / "README.md").read_text() == page_of(published)
 

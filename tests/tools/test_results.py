@@ -1,0 +1,141 @@
+"""Tests when `make results` measures, resumes and refuses."""
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from chandlery.bench.errors import BenchError
+from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write_json
+from tools import results
+from tools.results import ORIGIN, Runner, check_origin, git, locked, measure
+
+STEPS = ["executors", "devchain", "history", "holiday", "world", "standard"]
+
+
+def commit(root: Path, name: str, text: str = "changed") -> None:
+    (root / name).parent.mkdir(parents=True, exist_ok=True)
+    (root / name).write_text(text)
+    git(root, "add", name)
+    who = ("-c", "user.name=test", "-c", "user.email=test@example.org")
+    git(root, *who, "-c", "commit.gpgsign=false", "commit", "-m", name)
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch) -> Path:
+    monkeypatch.setattr(results, "install_as", lambda _: None)
+    git(tmp_path, "init", "code")
+    commit(tmp_path / "code", "node/main.py", "first")
+    return tmp_path / "code"
+
+
+@pytest.fixture
+def work(tmp_path: Path) -> Path:
+    (tmp_path / "work").mkdir()
+    return tmp_path / "work"
+
+
+class FakeRunner:
+    """Records the measurements that are asked for, and writes their last files.
+    `outcomes` lists what goes wrong in the next attempts at a scenario.
+    """
+
+    def __init__(self, **outcomes: list[str]) -> None:
+        self.calls: list[str] = []
+        self.outcomes = outcomes
+
+    def __call__(self, module: str, *words) -> int:
+        if module != "chandlery":
+            self.calls.append(words[0])
+            return 0
+        is_new = words[1] == "--scenario"
+        run = RunFolder.create(words[4], words[2]).path if is_new else words[2]
+        name = run.parent.name
+        self.calls.append(name if is_new else f"resume {name}")
+        write_json(run / MANIFEST, {})
+        outcome = (self.outcomes.get(name) or [""]).pop(0)
+        if outcome != "crash":
+            missing = "no such program" if outcome == "missing" else None
+            targets = [{"name": "single", "missing": missing}]
+            write_json(run / "figures.json", {"targets": targets})
+            (run / "report.html").touch()
+        if outcome == "interrupt":
+            raise KeyboardInterrupt
+        return {"crash": 1, "failed check": 1, "missing": 5}.get(outcome, 0)
+
+
+def test_an_interrupted_run_continues_and_no_finished_one_is_repeated(root, work):
+    run = FakeRunner(world=["interrupt"], holiday=["failed check"])
+    with pytest.raises(KeyboardInterrupt):
+        measure(root, work, run)
+    first = git(root, "rev-parse", "HEAD")
+    for name in ("README.md", "node/README.md", "docs/a.svg", "bench/report/page.py"):
+        commit(root, name)
+    (root / "README.md").write_text("not committed")
+    assert measure(root, work, run)["commit"] == first
+    measure(root, work, run)
+    assert run.calls == [*STEPS[:5], "resume world", "standard"]
+
+
+def test_a_crash_is_not_taken_for_the_end_of_a_run(root, work):
+    run = FakeRunner(holiday=["interrupt", "crash"])
+    with pytest.raises(KeyboardInterrupt):
+        measure(root, work, run)
+    with pytest.raises(BenchError, match="broke off"):
+        measure(root, work, run)
+    measure(root, work, run)
+    assert run.calls.count("resume holiday") == 2
+
+
+def test_a_target_that_cannot_be_measured_gets_one_more_attempt(root, work):
+    run = FakeRunner(holiday=["missing"], world=["missing", "missing"])
+    with pytest.raises(BenchError, match="single: no such program"):
+        measure(root, work, run)
+    assert run.calls[3:] == ["holiday", "resume holiday", "world", "resume world"]
+
+
+@pytest.mark.parametrize("name", ["node/main.py", "node/new.py"])
+def test_uncommitted_code_is_refused(root, work, name):
+    (root / name).write_text("edited")
+    with pytest.raises(BenchError, match=f"(?s)uncommitted.*{name}"):
+        check_origin(root, work)
+    assert not (work / ORIGIN).exists()
+
+
+def test_measurements_of_other_code_are_refused(root, work):
+    check_origin(root, work)
+    commit(root, "node/main.py")
+    with pytest.raises(BenchError, match=r"node/main\.py has changed"):
+        check_origin(root, work)
+
+
+@pytest.mark.parametrize(("part", "key"), [("machine", "cpu"), ("packages", "orjson")])
+def test_measurements_of_another_installation_are_refused(root, work, part, key):
+    check_origin(root, work)
+    origin = read_json(work / ORIGIN)
+    origin[part][key] = "another"
+    write_json(work / ORIGIN, origin)
+    with pytest.raises(BenchError, match=f"{key}: another"):
+        check_origin(root, work)
+
+
+def test_two_measurements_cannot_run_at_the_same_time(work):
+    with locked(work), pytest.raises(BenchError, match="still measuring"), locked(work):
+        pass
+
+
+def test_a_signal_reaches_the_measurement_and_ends_the_command(work, monkeypatch):
+    (work / "stopping.py").write_text(
+        "import os, pathlib, signal\n"
+        "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])\n"
+        "os.kill(os.getppid(), signal.SIGTERM)\n"
+        "signal.sigwait([signal.SIGTERM])\n"
+        "pathlib.Path(__file__).with_name('stopped').touch()\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(work), prepend=os.pathsep)
+    before = signal.getsignal(signal.SIGTERM)
+    with locked(work) as lock, pytest.raises(KeyboardInterrupt):
+        Runner(lock)("stopping")
+    assert (work / "stopped").exists()
+    assert signal.getsignal(signal.SIGTERM) is before

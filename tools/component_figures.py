@@ -1,0 +1,137 @@
+"""Measures one group of the figures in docs/performance.md. `make results` runs all
+groups.
+
+    python -m tools.component_figures executors|devchain|history [--to FILE]
+
+Each figure is measured by the functions of a more detailed tool, whose docstring
+describes the method. The figures are printed, and `--to` also saves them as JSON.
+"""
+
+import argparse
+import asyncio
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from chandlery.bench.document import number
+from chandlery.bench.results.folder import write_json
+from tools import devchain_figures, engine_figures, history_figures
+
+BLOCK_ORDERS = 100
+EXECUTOR_RUNS = (
+    ("native", "Native executor", 10_000, 128),
+    ("native", "Native executor", 1_000_000, 128),
+    ("pyevm", "py-evm", 10_000, 20),
+)
+"""The executor, its name in the documentation, the storage slots in its state, and the
+number of blocks to measure.
+"""
+DEVCHAIN_ORDERS = 2_000
+RESETS = 2_000
+SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS = 20_000, 200_000
+
+
+@dataclass(frozen=True, slots=True)
+class Figure:
+    """One measured value. `tool` is the module in `tools` that describes its method."""
+
+    tool: str
+    metric: str
+    value: float
+    unit: str
+
+
+def executors() -> Iterator[Figure]:
+    """Measure the CPU time that each executor needs for an order."""
+    for kind, name, slots, blocks in EXECUTOR_RUNS:
+        with engine_figures.opened(kind, engine_figures.TABLE_MIB) as (chain, orders):
+            chain.fill(orders, slots)
+            *_, process_us = engine_figures.measure(chain, orders, BLOCK_ORDERS, blocks)
+        metric = (
+            f"{name}: CPU time per order, with {slots:,} storage slots and "
+            f"{BLOCK_ORDERS} orders per block"
+        )
+        yield Figure("engine_figures", metric, process_us, "µs")
+
+
+def devchain() -> Iterator[Figure]:
+    """Measure how fast the dev chain starts, mines and reverts to a snapshot."""
+    tool = devchain_figures
+
+    def figure(metric: str, value: float, unit: str) -> Figure:
+        return Figure("devchain_figures", f"Dev chain: {metric}", value, unit)
+
+    yield figure("startup time", tool.ready_s("native"), "s")
+    yield figure("pytest run with one test", tool.first_test()[0], "s")
+    orders = engine_figures.Orders()
+    with tool.DevProcess(tool.ours("native")) as dev, tool.Client(dev.url) as client:
+        tool.prepare(client, orders)
+        tool.sequential(dev, client, orders.payments(tool.WARM_UP))
+        rate = tool.sequential(dev, client, orders.take(DEVCHAIN_ORDERS))
+    yield figure("sequential orders over HTTP", rate.per_s, "orders/s")
+    resets = asyncio.run(tool.resets("native", RESETS))
+    yield figure("reset between two tests, p50", resets.p50_ms, "ms")
+
+
+def history() -> Iterator[Figure]:
+    """Measure how the length of a chain affects queries and joining."""
+    tool = history_figures
+
+    def ratio(metric: str, value: float) -> Figure:
+        return Figure("history_figures", metric, value, "times")
+
+    with tempfile.TemporaryDirectory() as folder:
+        costs, queried = [], SHORT_CHAIN_ORDERS // tool.BLOCK_ORDERS
+        for count in (SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS):
+            directory, height = Path(folder) / str(count), count // tool.BLOCK_ORDERS
+            tool.write_chain(directory, count)
+            with tool.running(directory) as node:
+                node.wait_until_indexed(height)
+                costs.append(tool.read_costs(node, queried))
+        lengths = f"{LONG_CHAIN_ORDERS:,} orders relative to {SHORT_CHAIN_ORDERS:,}"
+        queries = ("an old order's logs", "an old balance")
+        for query, short, long in zip(queries, *costs, strict=True):
+            yield ratio(f"CPU time to query {query}, at {lengths}", long / short)
+        file = Path(folder) / "chain.snapshot"
+        with tool.running(directory) as node:
+            node.wait_until_indexed(height)
+            replay_s = tool.join_cost(node, height)
+            command = [*tool.PROGRAM, "snapshot", str(directory), str(file)]
+            subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+            snapshot_s = tool.join_cost(node, height, "--snapshot", file)
+    yield ratio(
+        f"CPU time to join at {LONG_CHAIN_ORDERS:,} orders, from a snapshot relative "
+        "to replaying all blocks",
+        snapshot_s / replay_s,
+    )
+
+
+GROUPS = {"executors": executors, "devchain": devchain, "history": history}
+
+
+def main() -> None:
+    """Measure the group that the command line names."""
+    parser = argparse.ArgumentParser(description="Measure components of chandlery.")
+    parser.add_argument("group", choices=GROUPS, help="the figures to measure")
+    parser.add_argument("--to", type=Path, metavar="FILE", help="save them as JSON")
+    arguments = parser.parse_args()
+    for stop in (signal.SIGTERM, signal.SIGHUP):
+        # Handle the signal like Ctrl-C, so that the started nodes are stopped.
+        if signal.getsignal(stop) is signal.SIG_DFL:
+            signal.signal(stop, signal.default_int_handler)
+    figures = []
+    try:
+        for figure in GROUPS[arguments.group]():
+            print(f"{figure.metric}: {number(figure.value)} {figure.unit}", flush=True)
+            figures.append(asdict(figure))
+    except KeyboardInterrupt:
+        raise SystemExit(128 + signal.SIGINT) from None
+    if arguments.to:
+        write_json(arguments.to, figures)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,264 @@
+"""Measures everything that the documentation publishes, and regenerates its pages.
+
+    make results
+
+The measurements are kept in `runs/results`. After an interruption, the same command
+continues where it stopped, and it never repeats a finished measurement. Nothing is
+published until all measurements are finished.
+
+All measurements must come from one version of the code on one machine. The command
+therefore refuses to run with uncommitted code, and refuses to continue after the code,
+the machine or the installed packages have changed. The files in `NOT_MEASURED` may
+change at any time.
+"""
+
+import argparse
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from importlib.metadata import version
+from pathlib import Path
+from typing import IO, Any
+
+from chandlery.bench.analysis.run import FIGURES
+from chandlery.bench.campaign import expected_minutes
+from chandlery.bench.errors import BenchError, Exit
+from chandlery.bench.results.folder import (
+    MANIFEST,
+    machine_facts,
+    package_versions,
+    read_json,
+    write_json,
+)
+from chandlery.bench.runs import conditions
+from chandlery.bench.workload.scenario import find_scenario, load_scenario
+from tools import republish
+from tools.republish import ROOT, SCENARIOS
+
+WORK = ROOT / "runs" / "results"
+COMPONENTS = ("executors", "devchain", "history")
+"""The groups of figures that `tools.component_figures` measures."""
+NOT_MEASURED = ("*.md", "docs", "tests", "bench/report", "tools/republish.py")
+"""Git pathspecs of the files that cannot affect a measurement: documents, tests, and
+the code that only formats results.
+"""
+ORIGIN = "origin.json"
+FINISHED = "finished"
+ATTEMPTS = 2
+"""Number of times that a benchmark run is started or resumed while one of its targets
+cannot be measured. A resumed run keeps all of its completed trials.
+"""
+DEFAULT_INSTALLATION = {"CHANDLERY_INTERPRETED": "1", "PYTHONDONTWRITEBYTECODE": ""}
+"""Environment variables that cache bytecode and ignore a compiled node."""
+STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOPPED = 128  # Exit codes from 128 up mean that a signal stopped the command.
+
+
+def git(root: Path, *words: str) -> str:
+    """Run git in `root` and return its output. Raises BenchError."""
+    done = subprocess.run(["git", *words], cwd=root, capture_output=True, text=True)
+    if done.returncode:
+        raise BenchError(f"git {words[0]} failed in {root}: {done.stderr.strip()}")
+    return done.stdout.rstrip()
+
+
+def check_origin(root: Path, work: Path) -> dict[str, Any]:
+    """Return the commit, release, machine and packages of the measurements in `work`.
+
+    The first call records them. Raises BenchError if the code in `root` is uncommitted,
+    or if anything that affects a measurement differs from the record.
+    """
+    code = ("--", ".", *(f":(exclude){pattern}" for pattern in NOT_MEASURED))
+    if dirty := git(root, "status", "--porcelain", *code):
+        raise BenchError(f"commit or remove these uncommitted changes first:\n{dirty}")
+    machine, packages = machine_facts(work), package_versions()
+    # The kernel reports a slightly different amount of memory after each boot.
+    machine["memory_gib"] = round(machine.pop("memory_bytes") / 2**30)
+    # chandlery's own version also changes with commits that only edit documents.
+    del packages["chandlery"]
+    now = {"machine": machine, "packages": packages}
+    if not (work / ORIGIN).exists():
+        commit = git(root, "rev-parse", "HEAD")
+        write_json(work / ORIGIN, {"commit": commit, "release": _release(), **now})
+    origin: dict[str, Any] = read_json(work / ORIGIN)
+    changed = git(root, "diff", "--name-only", origin["commit"], "HEAD", *code)
+    causes = [f"{path} has changed" for path in changed.splitlines()]
+    if causes := causes + conditions(origin, now):
+        raise BenchError(
+            f"{work} holds measurements of commit {origin['commit'][:8]}, which cannot "
+            "be mixed with new ones. Undo these differences, or move that directory "
+            "away to measure everything again:\n- " + "\n- ".join(causes)
+        )
+    return origin
+
+
+def _release() -> str:
+    """Return the version number that the checked-out commit gets when it is built."""
+    command = [sys.executable, "-c", "import version; print(version.release())"]
+    return subprocess.check_output(command, cwd=ROOT, text=True).strip()
+
+
+def install_as(release: str) -> None:
+    """Make the installed chandlery report the version `release`. An editable
+    installation otherwise keeps the version of the commit at which it was installed.
+    """
+    if version("chandlery") != release:
+        pip = [sys.executable, "-m", "pip", "install", "--disable-pip-version-check"]
+        pip += ["--quiet", "--no-deps", "--no-build-isolation", "-e", str(ROOT)]
+        if subprocess.call(pip, env={**os.environ, "CHANDLERY_RELEASE": release}):
+            raise BenchError(f"pip could not install chandlery {release}")
+
+
+@contextmanager
+def locked(work: Path) -> Iterator[IO[str]]:
+    """Create and lock `work`. Raises BenchError if another process has locked it."""
+    work.mkdir(parents=True, exist_ok=True)
+    with (work / "lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise BenchError(f"another process is still measuring in {work}") from None
+        yield lock
+
+
+class Runner:
+    """Runs Python modules in new processes, as in a default installation."""
+
+    def __init__(self, lock: IO[str]) -> None:
+        self._lock = lock
+
+    def __call__(self, module: str, *words: object) -> int:
+        """Run a module and return its exit code. A signal is passed on to the module,
+        and raises KeyboardInterrupt once the module has stopped its servers.
+        """
+        own = {k: v for k, v in os.environ.items() if not k.startswith("CHANDLERY_")}
+        stops = [s for s in STOPS if signal.getsignal(s) is not signal.SIG_IGN]
+        received: list[int] = []
+        children: list[subprocess.Popen[bytes]] = []
+
+        def forward(number: int, _: object) -> None:
+            # `make` repeats SIGTERM, but only a second Ctrl-C may abort the clean-up.
+            if children and (number == signal.SIGINT or not received):
+                children[0].send_signal(number)
+            received.append(number)
+
+        before = {number: signal.signal(number, forward) for number in stops}
+        try:
+            # The child has its own session so that it gets each signal only once. It
+            # shares the lock, in case it outlives this process.
+            child = subprocess.Popen(
+                [sys.executable, "-m", module, *map(str, words)],
+                cwd=ROOT,
+                env=own | DEFAULT_INSTALLATION,
+                start_new_session=True,
+                pass_fds=[self._lock.fileno()],
+            )
+            children.append(child)
+            if received:  # A signal arrived while the child was starting.
+                child.send_signal(received[0])
+            code = child.wait()
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)
+        if received or code >= STOPPED:
+            raise KeyboardInterrupt
+        return code
+
+
+def measure_components(group: str, folder: Path, run: Runner) -> None:
+    """Measure one group of component figures into `folder`. Raises BenchError."""
+    if code := run("tools.component_figures", group, "--to", folder / FIGURES):
+        raise BenchError(f"measuring '{group}' failed with exit code {code}")
+
+
+def measure_scenario(name: str, folder: Path, run: Runner) -> None:
+    """Start or resume the benchmark run in `folder`.
+
+    A run is finished even if a trial stayed invalid or a check failed; its page then
+    says so. Raises BenchError if the run broke off or a target could not be measured.
+    """
+    latest = folder / "latest"
+    for _ in range(ATTEMPTS):
+        how: tuple[object, ...] = ("--scenario", name, "--out", folder)
+        if (latest / MANIFEST).is_file():
+            how = ("--resume", latest.resolve())
+        # A crash and a failed check have the same exit code, but only a run that
+        # reaches its end writes a new report.
+        (latest / "report.html").unlink(missing_ok=True)
+        code = run("chandlery", "compare", *how)
+        if code == Exit.STORAGE or not (latest / "report.html").is_file():
+            raise BenchError(f"the run of '{name}' broke off with exit code {code}")
+        targets = read_json(latest / FIGURES)["targets"]
+        missing = [f"{t['name']}: {t['missing']}" for t in targets if t["missing"]]
+        if not missing:
+            return
+    raise BenchError(f"'{name}' could not measure {'; '.join(missing)}")
+
+
+def measure(root: Path, work: Path, run: Runner) -> dict[str, Any]:
+    """Make all unfinished measurements, and return the result of `check_origin`. The
+    short ones come first, so that a broken installation is noticed early.
+    """
+    origin = check_origin(root, work)
+    steps = (*COMPONENTS, *reversed(SCENARIOS))
+    for number, name in enumerate(steps, 1):
+        folder, title = work / name, f"== {number}/{len(steps)} {name}"
+        if (folder / FINISHED).exists():
+            print(f"{title}: already measured", flush=True)
+            continue
+        print(f"\n{title}{_time_left(steps[number - 1 :])}", flush=True)
+        install_as(origin["release"])
+        folder.mkdir(exist_ok=True)
+        step = measure_scenario if name in SCENARIOS else measure_components
+        step(name, folder, run)
+        check_origin(root, work)
+        (folder / FINISHED).touch()
+    return origin
+
+
+def _time_left(steps: Sequence[str]) -> str:
+    scenarios = [load_scenario(find_scenario(s)) for s in steps if s in SCENARIOS]
+    minutes = sum(expected_minutes(one, one.targets) for one in scenarios)
+    return f" (the unfinished benchmark runs take about {minutes} min in all)"
+
+
+def store(work: Path, origin: dict[str, Any]) -> None:
+    """Replace the data in docs/results with the finished measurements."""
+    for name in SCENARIOS:
+        print(f"analysing {name}", flush=True)
+        run = work / name / "latest"
+        manifest = read_json(run / MANIFEST)
+        write_json(run / MANIFEST, {**manifest, "commit": origin["commit"]})
+        republish.store_run(name, run)
+    figures = [f for name in COMPONENTS for f in read_json(work / name / FIGURES)]
+    packages = {"chandlery": origin["release"], **origin["packages"]}
+    data = {"commit": origin["commit"], "machine": origin["machine"]}
+    data |= {"packages": packages, "figures": figures}
+    write_json(republish.COMPONENT_FIGURES, data)
+
+
+def main() -> int:
+    """Measure and publish, and return the exit code."""
+    argparse.ArgumentParser(description=str(__doc__).splitlines()[0]).parse_args()
+    try:
+        if "chandlery-native" not in package_versions():
+            raise BenchError("the native executor is missing; run `make native`")
+        with locked(WORK) as lock:
+            store(WORK, measure(ROOT, WORK, Runner(lock)))
+            republish.main()
+    except BenchError as error:
+        print(f"results: {error}", file=sys.stderr)
+        return int(error.exit_code)
+    except KeyboardInterrupt:
+        print("results: interrupted; `make results` continues", file=sys.stderr)
+        return STOPPED + signal.SIGINT
+    print("All results are published. Review and commit README.md and docs.")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
