@@ -18,6 +18,8 @@ from typing import TypeAlias
 
 from chandlery.common.commands import table_lines
 
+WITH_UNIT = re.compile(r"[\d.,]*\d (?:m?s\b|%)")
+
 
 @dataclass(frozen=True, slots=True)
 class Cell:
@@ -166,6 +168,8 @@ def _html_table(table: Table) -> str:
             cells = f'<th colspan="{len(numeric)}">{escape(row[0])}</th>'
         else:
             cells = "".join(_html_cell(*c) for c in zip(row, numeric, strict=True))
+            if table.is_numeric:  # Its cells may wrap, but not before a unit.
+                cells = re.sub(WITH_UNIT, r'<span class="unit">\g<0></span>', cells)
         body += f"<tr>{cells}</tr>"
     kind = " ".join(["sortable"] * table.sortable + ["numeric"] * table.is_numeric)
     return (
@@ -181,8 +185,6 @@ def _html_cell(cell: Cell | str, is_number: bool) -> str:
     # Wrap a trailing confidence interval in <small>, so that a line break cannot split
     # it.
     text = re.sub(r" (\[[\d., ]+\])$", r" <small>\1</small>", escape(cell.text))
-    # Keep a number on the same line as its unit.
-    text = re.sub(r"[\d.,]*\d (?:m?s\b|%)", r'<span class="unit">\g<0></span>', text)
     return f"<td{_class(names)}{sort}>{text}</td>"
 
 

@@ -31,7 +31,7 @@ number of blocks to measure.
 """
 DEVCHAIN_ORDERS = 2_000
 RESETS = 2_000
-SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS = 20_000, 200_000
+SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS = 10_000, 100_000
 
 
 @dataclass(frozen=True, slots=True)

@@ -165,6 +165,7 @@ def readme_blocks(run: RunResult) -> list[Block]:
 
 def _row(run: RunResult, target: TargetResult) -> Row:
     trials = target.at(run.shared_loads[0])
+    audits = [trial.orders for trial in target.trials]
     outage = next((one.worst(target.name) for one in experiments_of(run)), None)
     cells = [
         f"{plain_name(target)} (`{target.name}`)",
@@ -173,9 +174,7 @@ def _row(run: RunResult, target: TargetResult) -> Row:
         median_cell(trials, "order_latency_ms_p99"),
         outage and outage_cell(outage),
         outage and (outage.detection or NOT_AVAILABLE),
-        count_cell([t.orders for t in target.trials], "lost")
-        if target.trials
-        else None,
+        count_cell(audits, "lost") if audits else None,
     ]
     return [cell or NOT_MEASURED for cell in cells]
 

@@ -22,6 +22,10 @@ return new Promise((done) => setTimeout(() => {
     document.documentElement.scrollWidth - innerWidth]);
 }, 50));
 """
+UNIT_LINES = """
+return [...document.querySelectorAll(".first td .unit")].map(
+  (unit) => unit.getClientRects().length);
+"""
 
 
 def test_every_chart_is_drawn_and_fits_a_phone(
@@ -37,10 +41,12 @@ def test_every_chart_is_drawn_and_fits_a_phone(
     charts, drawn, has_wrong_words, has_wrong_places, overflow = driver.execute_script(
         COUNTS
     )
+    lines_per_figure = driver.execute_script(UNIT_LINES)
     logged = driver.get_log("browser")
     chromium.close_window(window)
     assert charts == drawn > 4
     assert not has_wrong_words
     assert not has_wrong_places
     assert overflow <= 0
+    assert set(lines_per_figure) == {1}
     assert logged == []

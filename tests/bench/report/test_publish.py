@@ -4,17 +4,19 @@ import json
 import re
 import shutil
 from pathlib import Path
+from statistics import mean
 
 import pytest
 
 from chandlery.bench.analysis.run import FIGURES, RESULTS, analyse_run, read_run
 from chandlery.bench.document import Section, as_markdown
 from chandlery.bench.report.answer import ABRIDGED
+from chandlery.bench.report.charts import day_chart
 from chandlery.bench.report.figures import medians_of
 from chandlery.bench.report.limits import limits_of
 from chandlery.bench.report.page import headline_charts, page_of, publish
 from chandlery.bench.results.folder import RunFolder, read_json
-from tests.bench.made_run import make_run, make_series
+from tests.bench.made_run import ORDERS_PER_S, make_run, make_series
 from tests.bench.test_cli import bench
 from tests.common.wording import figures_in
 from tools import republish
@@ -89,6 +91,33 @@ def test_component_figures_name_their_commit_or_their_absence(tmp_path: Path) ->
     origin, table = republish.component_blocks(path)
     assert "0.2.1 (commit 01234567) on 2 cores of Z80" in origin.text
     assert table.rows[0][:2] == ["Growth", "12.3 ms"]
+
+
+def test_a_varying_load_is_published_with_its_course_over_time(tmp_path: Path) -> None:
+    run = make_run(tmp_path / "runs")
+    assert day_chart(analyse_run(run)) is None
+    path = run.path / "scenario.toml"
+    day = 'curve = "day"\nrequests_per_day = 1000\nday_s = 24'
+    path.write_text(path.read_text().replace("sessions_per_s = 32", day))
+    folder = publish(analyse_run(run), tmp_path / "page").parent
+    published = read_run(RunFolder.open(folder))
+    periods = published.targets[0].trials[0].periods
+    assert len(periods) == 24
+    assert mean(p.orders_per_s for p in periods) == pytest.approx(ORDERS_PER_S)
+    assert (folder / "day.svg").read_text() == day_chart(published).svg
+
+
+def test_a_repeated_trial_is_listed_with_its_repetition(tmp_path: Path) -> None:
+    run = make_series(tmp_path, {"single": [10.0] * 3})
+    for number, repetition, dropped in ((1, 1, 100), (2, 1, 0), (3, 2, 100)):
+        path = run.trial("single", number) / "trial.json"
+        facts = read_json(path)
+        facts["repetition"], facts["load"]["dropped"] = repetition, dropped
+        path.write_text(json.dumps(facts))
+    result = analyse_run(run)
+    rows = re.findall(r"\| single \| (\d) \| low \|.*\| (.*) \|", page_of(result))
+    assert rows == [("1", "as trial 2"), ("3", "no")]
+    assert "| 2 of 3; 1 repeated |" in republish.index_page({"series": result})
 
 
 def test_publishing_in_place_leaves_the_measured_data_alone(tmp_path: Path) -> None:
