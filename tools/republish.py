@@ -207,7 +207,7 @@ def component_blocks(path: Path) -> list[Block]:
     rows: list[Row] = [
         [
             *(figure["metric"], f"{number(figure['value'])} {figure['unit']}"),
-            f"[{figure['tool']}](../tools/{figure['tool']}.py)",
+            f"`tools/{figure['tool']}.py`",
         ]
         for figure in data["figures"]
     ]
