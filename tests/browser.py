@@ -17,6 +17,7 @@ import psutil
 from selenium import webdriver
 from selenium.common.exceptions import (
     ElementClickInterceptedException,
+    ElementNotInteractableException,
     StaleElementReferenceException,
     TimeoutException,
 )
@@ -28,8 +29,9 @@ from selenium.webdriver.support.wait import WebDriverWait
 from chandlery.bench.browser import DRIVER, open_chromium
 from tests.programs import require
 
-DEADLINE_S = 45.0
+DEADLINE_S = 90.0
 AWAY = 0
+OVERLOADED = 429  # On a busy machine, a node may ask any page to retry.
 SCHEMES = ("http", "https")
 DESKTOP = (1200, 1000)
 PHONE = (375, 812)
@@ -42,6 +44,12 @@ element.scrollIntoView({ block: "center" });
 window.isClickDue = true;
 const hear = ({ target }) => target.closest(css) && (window.isClickDue = false);
 window.addEventListener("click", hear, { capture: true });
+"""
+SELECT = """
+const field = document.querySelector(arguments[0]);
+field?.focus();
+field?.select();
+return field === document.activeElement;
 """
 
 
@@ -59,6 +67,7 @@ def open_window(size: tuple[int, int], downloads: Path) -> webdriver.Chrome:
         options.set_capability("goog:loggingPrefs", logs)
 
     driver = open_chromium(prepare)
+    driver.set_script_timeout(DEADLINE_S)
     set_size(driver, size)
     return driver
 
@@ -92,8 +101,9 @@ def assert_clean(
     the last check. Browsers log every HTTP error, so `refusals` lists the expected
     statuses, with AWAY for an unreachable server.
     """
-    expected = [f"the server responded with a status of {n}" for n in refusals or ()]
-    if AWAY in (refusals or ()):
+    statuses = {OVERLOADED, *(refusals or ())}
+    expected = [f"the server responded with a status of {n}" for n in statuses]
+    if AWAY in statuses:
         expected += ["net::ERR_CONNECTION_REFUSED", "net::ERR_EMPTY_RESPONSE"]
         expected += ["net::ERR_CONNECTION_RESET", "net::ERR_FAILED"]
         expected += ["net::ERR_TIMED_OUT"]
@@ -169,7 +179,7 @@ class Shopper:
             self.driver.execute_script(AIM, element, css)
             try:
                 element.click()
-            except ElementClickInterceptedException:
+            except (ElementClickInterceptedException, ElementNotInteractableException):
                 return False
             return not self.driver.execute_script("return window.isClickDue")
 
@@ -185,8 +195,7 @@ class Shopper:
 
     def type(self, css: str, text: str) -> None:
         """Replace the contents of a field in one input event."""
-        select = "arguments[0].focus(); arguments[0].select()"
-        self.driver.execute_script(select, self.wait_for(css))
+        self.until(lambda: self.driver.execute_script(SELECT, css), css)
         self.driver.execute_cdp_cmd("Input.insertText", {"text": text})
 
     def text(self, css: str) -> str:

@@ -14,6 +14,7 @@ const said = document.getElementById("said");
 const sections = new Map();
 let tools = null;
 let isArena = false;
+let [requested, displayed] = [0, 0]; // Request numbers, so that a late response never replaces a newer one.
 
 function add(parent, tag, name = "") {
   const element = document.createElement(tag);
@@ -112,9 +113,12 @@ function shown(value) {
 }
 
 async function refresh() {
+  const mine = (requested += 1);
   const response = await fetch("state.json").catch(() => null);
   if (!response) return null;
   const state = await response.json();
+  if (mine < displayed) return state;
+  displayed = mine;
   write(failure, state.error ?? state.targets.map((target) => target.failure).join(" ").trim());
   if (state.error) return state;
   isArena = Boolean(state.rate);

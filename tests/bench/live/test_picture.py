@@ -172,7 +172,7 @@ def test_parts_are_broken_and_mended_by_mouse_and_by_keyboard(
         page = Guest(chromium, arena)
         page.driver.get(arena)
         part = page.wait_for("button.part.up")
-        part.click()
+        page.click("button.part.up")
         page.wait_for("button.part.down")
         assert mentions(part.get_attribute("aria-label"), "server", "dead")
         page.driver.execute_script("arguments[0].focus()", part)

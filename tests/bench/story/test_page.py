@@ -5,6 +5,7 @@ experienced, and lets the reader skip optional parts.
 """
 
 import asyncio
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -33,18 +34,18 @@ BOOK = Book((SHOP, CLOSER, LAST), "Which would you take?", (CHOICE,))
 def kill_and_guess(page: Guest) -> None:
     """Kill the server by clicking the picture, and make the chapter's guess."""
     page.driver.get(page.url)
-    page.until(lambda: page.text(".people")[0] in "123456789", "a candle is sold")
-    page.wait_for("button.part.server").click()
+    page.until(lambda: re.match("[1-9]", page.text(".people")), "a candle is sold")
+    page.click("button.part.server")
     assert mentions(page.focused().text, "kill", "server")
     assert page.find("button.part.server.up"), "nothing dies before it is confirmed"
-    page.focused().click()
+    page.click(".hands button:focus")
     page.wait_for("button.part.server.down")
 
     page.click("#next")
     page.click(".guesses input")
     page.until(lambda: mentions(page.text("#kill"), "start"), "the question waits")
     page.click("#kill")
-    page.until(lambda: page.text("#kill") == TRIAL.do, "the question can be put")
+    assert page.text("#kill[data-step='act']") == TRIAL.do
     page.click("#kill")
     page.wait_for("#kill[data-step='repair']")
     page.click("#next")

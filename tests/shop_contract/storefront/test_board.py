@@ -154,8 +154,9 @@ def test_the_board_on_central(central_shop: CentralShop, visit: Visit) -> None:
     key = central_shop.directory / "delivery.pem"
     assert open_addresses(board, key, number) == ADDRESS
     # The address is refetched repeatedly without replacing the buttons next to it.
-    button, reads = board.wait_for(f"#mould-{number}"), address_reads(board)
-    board.until(lambda: address_reads(board) > reads, "the address to be read again")
+    button = board.wait_for(f"#mould-{number}")
+    board.driver.execute_script("performance.clearResourceTimings()")
+    board.until(lambda: address_reads(board), "the address to be read again")
     assert button.is_enabled()
     work_through(board, number)
     change_shelf(board)

@@ -17,6 +17,7 @@ from tests.shop_contract.storefront.conftest import (
     Visit,
     assert_plain,
     attribute,
+    caught_up,
     chandlery,
     design,
     enter_by_key,
@@ -26,6 +27,7 @@ from tests.shop_contract.storefront.conftest import (
     unfold,
     view_of,
 )
+from tests.shop_contract.storefront.faults import NO_POLLING
 
 ADDRESS = "Ada Wick\n12 Tallow Lane"
 
@@ -130,6 +132,7 @@ def test_a_receipt_from_the_page_is_verified_offline(
     printed = f"chandlery verify {saved.name} --trust {genesis.name}"
     assert buyer.text("#proof code") == printed
     kept = tmp_path / "from-the-command.json"
+    caught_up([chain_shop.urls[2], *chain_shop.urls])
     made = chandlery(
         *("shop", "receipt", "--rpc", chain_shop.urls[2]),
         *("--order", str(number), "--out", kept),
@@ -197,8 +200,11 @@ def test_what_cannot_be_ordered_is_refused_by_name(
 
 
 def test_refusals_of_the_contract_are_said_in_plain_words(
-    chain_shop: ChainShop, buyer: Shopper
+    chain_shop: ChainShop, visit: Visit
 ) -> None:
+    # Without polling, the page learns of the pause only from the contract's refusal.
+    key = f"#key={chain_shop.keys[1]}"
+    buyer = visit(chain_shop.urls[0] + "/shop/", key, before=NO_POLLING)
     design(buyer, "tealight", "large", "orange", 1)
     buyer.type("#address", ADDRESS)
     price = decode_result(
@@ -214,9 +220,6 @@ def test_refusals_of_the_contract_are_said_in_plain_words(
             )[2:]
         ),
     )["price"]
-    # A hidden page does not poll the catalogue, so it learns of the pause late.
-    hide = "Object.defineProperty(document, 'hidden', { writable: true, value: true })"
-    buyer.driver.execute_script(hide)
     send_as_owner(chain_shop, "set_paused", True)
     try:
         buyer.click("#buy")

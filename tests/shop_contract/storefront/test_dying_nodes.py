@@ -36,7 +36,7 @@ class Node:
 
     def __init__(self, shop: ChainShop) -> None:
         self._control = shop.directory / CONTROL_SOCKET
-        self._url = shop.urls[0]
+        self._urls = shop.urls
 
     def suffer(self, fault: str) -> None:
         for_good = {"restart_after_s": -1} if fault == "kill" else {}
@@ -48,10 +48,11 @@ class Node:
         if state != "running":
             self.suffer("resume" if state == "paused" else "restart")
             wait_until(self._answers, "node1 is back", 60)
+            caught_up(self._urls)
 
     def _answers(self) -> bool:
         try:
-            return bool(JsonRpc(self._url, 2).call("eth_chainId"))
+            return bool(JsonRpc(self._urls[0], 2).call("eth_chainId"))
         except ShopError:
             return False
 

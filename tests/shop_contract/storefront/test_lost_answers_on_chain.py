@@ -18,6 +18,7 @@ from tests.shop_contract.storefront.conftest import (
 )
 from tests.shop_contract.storefront.faults import (
     FAULTY_NETWORK,
+    NO_POLLING,
     Fault,
     break_network,
     heal,
@@ -29,8 +30,9 @@ SENDING = "eth_sendRawTransaction"
 
 @pytest.fixture
 def shopper(chain_shop: ChainShop, visit: Visit) -> Shopper:
-    address = f"{chain_shop.urls[0]}/shop/"
-    shopper = visit(address, f"#key={chain_shop.keys[BUYER]}", before=FAULTY_NETWORK)
+    """Open the shop without polling, which could find an order before a retry does."""
+    address, key = f"{chain_shop.urls[0]}/shop/", f"#key={chain_shop.keys[BUYER]}"
+    shopper = visit(address, key, before=FAULTY_NETWORK + NO_POLLING)
     shopper.expect_outage()
     return shopper
 
@@ -98,6 +100,7 @@ def test_a_transaction_that_cannot_come_any_more_is_said_to_be_gone(
     heal(shopper)
     shopper.click("#open-purchases [id^=find]")
     notice(shopper, "earlier-not-there")
+    shopper.driver.execute_script("document.hidden = false")
     # The account's next transaction uses up the same nonce.
     sender = Sender(chain_shop.rpc, Account.from_key(chain_shop.keys[BUYER]), 30)
     call = encode_call("set_profile", b"sealed")

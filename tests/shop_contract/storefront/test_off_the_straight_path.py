@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from selenium.webdriver import Keys
 
-from tests.browser import PHONE, Shopper
+from tests.browser import DEADLINE_S, PHONE, Shopper
 from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import (
     CentralShop,
@@ -305,7 +305,7 @@ def test_a_stranger_corrects_a_refused_first_order(
 def test_visitors_who_order_at_the_same_moment_each_get_a_candle(
     chain_shop: ChainShop, visit: Visit, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tests.browser.DEADLINE_S", 45.0 + 5 * count)
+    monkeypatch.setattr("tests.browser.DEADLINE_S", DEADLINE_S + 5 * count)
     url = chain_shop.urls[0] + "/shop/"
     visitors = [visit(url, "#about", before=VISITOR) for _ in range(count)]
     for visitor in visitors:

@@ -30,8 +30,9 @@ from tests.shop_contract.storefront.walk import DEADLINE_S, Backend, Design, Ord
 
 KINDS = ("shape", "size", "scent")
 LONG_SEEDS = range(*map(int, os.environ.get("WALK_SEEDS", "0:100").split(":")))
-# Browsers log failed requests: when signed out, at an outdated price, or in an outage.
-NETWORK_NOTE = re.compile(r"status of (401|409|422|503)|net::ERR_|favicon\.ico")
+# Browsers log failed requests: when signed out, at an old price, under load or in an
+# outage.
+NETWORK_NOTE = re.compile(r"status of (401|409|422|429|503)|net::ERR_|favicon\.ico")
 
 pytestmark = pytest.mark.needs("chromium")
 

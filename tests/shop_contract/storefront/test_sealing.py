@@ -5,6 +5,7 @@ node stores an address in plaintext.
 import base64
 import secrets
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,6 @@ from chandlery.common.keystore import public_bytes
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import encode_call
 from chandlery.shop_contract.deploy import Sender
-from chandlery.shop_contract.jsonrpc import JsonRpc
 from chandlery.shop_contract.keys import (
     MAX_TEXT_BYTES,
     DeliveryError,
@@ -22,7 +22,7 @@ from chandlery.shop_contract.keys import (
     seal,
     unseal,
 )
-from tests.browser import Shopper
+from tests.browser import DEADLINE_S, Shopper
 from tests.shop_contract.storefront.conftest import (
     ChainShop,
     design,
@@ -92,12 +92,13 @@ def files_with(directory: Path, needle: str) -> list[Path]:
     raw = needle.encode()
     spellings = [raw, needle.encode("utf-16-le"), raw.hex().encode()]
     spellings += [base64.b64encode(bytes(shift) + raw)[4:-4] for shift in range(3)]
-    return [
-        path
-        for path in sorted(directory.rglob("*"))
-        if path.is_file()
-        and any(spelling in path.read_bytes() for spelling in spellings)
-    ]
+    found = []
+    for path in sorted(directory.rglob("*")):
+        with suppress(FileNotFoundError):  # Running nodes rename temporary files.
+            content = path.read_bytes() if path.is_file() else b""
+            if any(spelling in content for spelling in spellings):
+                found.append(path)
+    return found
 
 
 def test_a_planted_address_is_found_in_no_file_of_any_node(
@@ -132,18 +133,11 @@ def test_the_search_would_find_an_address_sent_in_the_open(
     customer = Account.from_key(chain_shop.keys[4])
     sender = Sender(chain_shop.rpc, customer, 30)
     call = encode_call("set_profile", planted.encode())
-    block = sender.receipt(
-        sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000)
-    )["blockNumber"]
-    for url in chain_shop.urls:
-        wait_for_block(url, int(block, 16))
-    found = files_with(chain_shop.directory, planted)
-    nodes = {path.relative_to(chain_shop.directory).parts[0] for path in found}
-    assert nodes == {"node1", "node2", "node3", "node4"}
+    sender.receipt(sender.send(bytes.fromhex(chain_shop.shop[2:]), call, 200_000))
 
+    def is_on_every_node() -> bool:
+        found = files_with(chain_shop.directory, planted)
+        nodes = {path.relative_to(chain_shop.directory).parts[0] for path in found}
+        return nodes == {"node1", "node2", "node3", "node4"}
 
-def wait_for_block(url: str, number: int) -> None:
-    rpc = JsonRpc(url)
-    wait_until(
-        lambda: int(rpc.call("eth_blockNumber"), 16) >= number, f"block {number}", 30
-    )
+    wait_until(is_on_every_node, "every node stores the address", DEADLINE_S)

@@ -171,6 +171,7 @@ function turn(number) {
 }
 
 function next() {
+  if (isActing) return; // Moving on now would skip the action's explanation.
   if (killed && !isExplained) explain();
   else if (!isLastScene()) turn(scene + 1);
   else go(onTheWay(1));
@@ -379,7 +380,9 @@ function drawLive() {
   const label = labelOf(shop, broken);
   if (remedy) write(act, killed ? `${remedy} ${label} again` : `First ${remedy.toLowerCase()} ${label} again`);
   else write(act, now === "starting" ? "It is starting …" : order);
-  act.dataset.step = remedy ? "repair" : now === "starting" ? "starting" : killed ? "done" : "act";
+  // The picture can show an action's effect before the server has confirmed the action.
+  const step = remedy ? "repair" : now === "starting" ? "starting" : killed ? "done" : "act";
+  act.dataset.step = isActing ? "acting" : step;
   act.disabled = !state.is_open || (broken ? !remedy : guessed === null);
 }
 

@@ -72,6 +72,31 @@ def test_blocks_appear_as_they_are_made(shop: Shop, open_page: Visit) -> None:
     page.wait_for(f"a[href='#block/{height + 1}']")
 
 
+def test_a_refusal_is_retried_and_a_block_before_the_subscription_is_shown(
+    shop: Shop, visit: Visit
+) -> None:
+    before = """
+        const [send, Socket] = [fetch, WebSocket];
+        window.fetch = async (url, init) => {
+          if (!init?.body) return send(url, init);
+          window.fetch = send;
+          return new Response("{}", { status: 429 });
+        };
+        window.WebSocket = class extends Socket {
+          set onopen(listener) {
+            this.addEventListener("open", () => (window.subscribe = listener));
+          }
+        };
+    """
+    page = visit(shop.chain.serve() + "/explorer/", before=before)
+    height = int(shop.chain.request("eth_blockNumber"), 16)
+    assert page.find(f"a[href='#block/{height}']") is not None
+    shop.add("taper")
+    page.until(lambda: page.driver.execute_script("return !!window.subscribe"), "open")
+    page.driver.execute_script("subscribe()")
+    page.wait_for(f"a[href='#block/{height + 1}']")
+
+
 def test_the_search_finds_blocks_transactions_and_accounts(
     shop: Shop, open_page: Visit
 ) -> None:

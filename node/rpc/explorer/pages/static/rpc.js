@@ -4,6 +4,7 @@ const TIMEOUT_MS = 15_000;
 const FIRST_RETRY_MS = 500;
 const LAST_RETRY_MS = 10_000;
 const MAX_BATCH = 40;
+const RETRIES = 5; // Of a request that an overloaded node refused.
 // The node's URL is the page's parent folder, which also works behind a proxy with a sub-path.
 const ENDPOINT = new URL("../", location.href).href;
 
@@ -22,7 +23,7 @@ export async function ask(questions) {
 
 export const one = async (method, ...params) => (await ask([[method, ...params]]))[0];
 
-async function batch(questions) {
+async function batch(questions, retries = RETRIES) {
   const body = questions.map(([method, ...params], id) => ({ jsonrpc: "2.0", id, method, params }));
   const response = await fetch(ENDPOINT, {
     method: "POST",
@@ -32,6 +33,11 @@ async function batch(questions) {
   }).catch(() => {
     throw new Refused("The node does not answer.");
   });
+  if (response.status === 429 && retries) {
+    const wait_s = Number(response.headers.get("Retry-After")) || 1;
+    await new Promise((resolve) => setTimeout(resolve, 1_000 * wait_s));
+    return batch(questions, retries - 1);
+  }
   const answers = await response.json();
   if (!Array.isArray(answers)) throw new Refused(answers.error?.message ?? "The node's answer makes no sense.");
   const found = new Map(answers.map((answer) => [answer.id, answer]));
@@ -64,6 +70,7 @@ export function listen({ onHead, onPending, onState }) {
       const message = JSON.parse(data);
       if (message.method !== "eth_subscription") {
         kinds.set(message.result, asked.get(message.id));
+        onHead(); // Blocks may have arrived before the subscription began.
         return;
       }
       const { subscription, result } = message.params;
