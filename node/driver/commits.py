@@ -134,9 +134,8 @@ class Commits:
                 if number <= self._context.height:
                     return
                 raise
+        self._context.participation.note_final(certified.signers, body.height)
         await self._finalise(body, certified.certificate)
-        height = certified.block.header.number
-        self._context.participation.note(certified.signers, height)
 
     async def _execute(self, certified: CertifiedBlock) -> Body:
         executor, lanes = self._context.ports.executor, self._context.ports.lanes
@@ -222,7 +221,7 @@ class Commits:
             context.read_schedule()
         context.head_since_ms = context.now_ms
         context.recent_coinbases.append(header.coinbase)
-        context.participation.note((header.coinbase,), header.number)
+        context.participation.note_final((header.coinbase,), header.number)
         if changed:
             context.participation.on_head(context.head)
         context.bodies.forget_through(header.number)

@@ -318,10 +318,11 @@ class Driver:
             self.inbox.spreading.on_vote()
 
     def _begin(self) -> None:
-        """Start consensus, unless the startup check of this validator's log of signed
-        messages is still waiting for answers from peers.
+        """Check this validator's log of signed messages against the chain, and start
+        consensus. Do nothing while the startup check still waits for peers or blocks.
         """
-        if not self._commits.begun and self.inbox.own.is_confirmed:
+        if self._commits.begun or self.inbox.own.is_confirmed:
+            self.inbox.own.check_chain()
             self._commits.begin()
 
     def _on_validate(self, effect: ValidateBlock) -> None:

@@ -2,7 +2,7 @@
 metrics.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -62,6 +62,10 @@ class Participation:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._last: dict[Address, LastSigned] = {}
+        self.in_chain: dict[Address, int] = {}
+        """Maps each validator to the height of the newest final block that it is known
+        to have proposed or sealed.
+        """
         self._disconnected_at: dict[Address, int] = {}
         """Maps each disconnected validator to the height of the block that was being
         decided when it disconnected.
@@ -79,7 +83,8 @@ class Participation:
             # Skip a damaged certificate. It is used only for statistics here, and the
             # code that really needs the certificate reports the damage.
             with suppress(CertificateError):
-                self.note(signers_of(certificate, domain, verifier), certificate.height)
+                signers = signers_of(certificate, domain, verifier)
+                self.note_final(signers, certificate.height)
 
     def resume(
         self, head: FinalBlock, coinbases: Sequence[Address], is_validator: bool
@@ -89,7 +94,7 @@ class Participation:
         """
         first = head.header.number - len(coinbases) + 1
         for number, coinbase in enumerate(coinbases, first):
-            self.note((coinbase,), number)
+            self.note_final((coinbase,), number)
         self.on_head(head)
         if is_validator:
             for validator in head.validators.addresses:
@@ -114,6 +119,12 @@ class Participation:
             last = self._last.get(validator)
             if last is None or height >= last.height:
                 self._last[validator] = LastSigned(height, now_ms)
+
+    def note_final(self, validators: Collection[Address], height: int) -> None:
+        """Record that these validators proposed or sealed a final block."""
+        self.note(validators, height)
+        for validator in validators:
+            self.in_chain[validator] = max(height, self.in_chain.get(validator, 0))
 
     def on_head(self, head: FinalBlock) -> None:
         """Switch to the validator set of the new block `head`. A newly added validator

@@ -454,6 +454,7 @@ class Peers:
                 head.digest.hex(),
                 status.digest.hex(),
             )
+        self.own.on_status(peer, status)
         self.lost_logs.on_status(peer, status)
         self.spreading.on_status(peer, status)
         self.catching_up.on_status(peer, status)

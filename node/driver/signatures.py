@@ -9,10 +9,16 @@ has too few connections, the peers forward the request (`SignatureCollector`).
 A returned message may be missing from the log. Then either a copy of the node signed
 the message, or an old log was restored. If the newest missing message has height H, the
 validator is durably forbidden to sign up to and including height H + 1.
+
+Peers forget these messages when they restart, so the chain is checked too. A starting
+validator first downloads the blocks that the quorum reported. If it proposed or sealed
+a block above the newest height in its log, the log is outdated. An intact log never
+meets this condition, so a stopped node's directory can be moved freely.
 """
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Sequence
 
 from chandlery.node.chain.validators import faulty_max
@@ -44,6 +50,12 @@ COLLECT_EVERY_MS = 1_000
 """Retry interval of a startup request (CollectSignatures) in which a validator asks the
 network for its own earlier signatures. The request is repeated until a quorum has
 answered.
+"""
+UNSEEN_HEIGHTS = 2
+"""How far above a quorum's newest block a validator may have signed.
+
+To sign at height H, it needed block H - 1, whose sealers had all stored block H - 2.
+Any quorum includes one of those sealers.
 """
 MAX_FOUND = 64
 """Maximum size of the cache of already checked messages.
@@ -115,7 +127,11 @@ class OwnSignatures:
         self._found: dict[bytes, None] = {}
         self._asked: dict[Address, int] = {}
         self._answered: dict[Address, None] = {}
+        self._reported: dict[Address, int] = {}
+        """The height in each peer's first status message since this node started."""
         self._sign_above = 0
+        self._explained = context.ports.safety.load().sign_above
+        """The height up to which the chain may hold signatures that the log lacks."""
         self._request_id = 0
         self._alarm = context.alarm(self._on_due)
         self._collect_alarm = context.alarm(self._on_collect_due)
@@ -123,14 +139,40 @@ class OwnSignatures:
     @property
     def is_confirmed(self) -> bool:
         """Return whether a quorum of validators, counting this node, has answered the
-        request for this node's earlier signatures. Always True for a non-validator.
+        request for this node's earlier signatures, and this node has the blocks that
+        they reported. Always True for a non-validator.
         """
         validators = self._context.head.validators
         own = self._context.ports.signer.address
         if own not in validators:
             return True
-        answered = sum(peer in validators for peer in self._answered)
-        return answered + 1 >= validators.quorum
+        heights = {p: h for p, h in self._reported.items() if p in validators}
+        # A validator that answered through a relay reports no height of its own.
+        lowest = min(heights.values(), default=math.inf)
+        reached = sum(
+            peer in validators and heights.get(peer, lowest) <= self._context.height
+            for peer in self._answered
+        )
+        return reached + 1 >= validators.quorum
+
+    def on_status(self, peer: Address, status: Status) -> None:
+        """Record the height that a peer reports first."""
+        if peer not in self._reported:
+            self._reported[peer] = status.height
+            self._on_answered(())
+
+    def check_chain(self) -> None:
+        """Forbid signing if this node proposed or sealed a final block above the newest
+        height in its log of signed messages.
+
+        A sole validator is exempt, because no other validator could continue the chain.
+        """
+        context, state = self._context, self._context.ports.safety.load()
+        signed = context.participation.in_chain.get(context.ports.signer.address, 0)
+        is_outdated = signed > max(self._explained, state.height)
+        if is_outdated and state.can_sign and len(context.head.validators) > 1:
+            self._explained = context.height + UNSEEN_HEIGHTS
+            self._forbid(self._explained)
 
     def start(self) -> None:
         """Load the local log of signed messages, and ask all peers for the messages

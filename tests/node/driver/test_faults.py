@@ -3,6 +3,7 @@ double signing.
 """
 
 import asyncio
+import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -343,6 +344,44 @@ async def test_a_restored_safety_log_is_noticed_and_not_contradicted(
         await last.start()
         await until(lambda: last.safety.load().sign_above > signed_at, [last])
         await last.reach(last.safety.load().sign_above + 2)
+        assert witness.contradictions == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restored", ["folder", "safety.log", "nothing"])
+async def test_the_chain_reveals_an_old_copy_after_all_peers_have_restarted(
+    tmp_path: Path, restored: str
+) -> None:
+    """Every folder is also moved, which alone must not stop a validator's signing."""
+    async with Cluster(tmp_path, 4) as cluster:
+        witness = Witness(cluster)
+        *others, last = cluster.nodes
+        await last.reach(1)
+        await last.kill()
+        backup = shutil.copytree(last.path, tmp_path / "backup")
+        await last.start()
+        since = others[0].driver.head.header.number + 2
+
+        def has_proposed() -> bool:
+            header = last.driver.head.header
+            return header.number > since and header.coinbase == last.address
+
+        await until(has_proposed, [last])
+        for node in cluster.nodes:
+            await node.kill()
+        signed_at = last.safety.load().height
+        for node in cluster.nodes:
+            moved = node.path.rename(tmp_path / f"moved-{node.path.name}")
+            is_restored = node is last and restored == "folder"
+            shutil.copytree(backup if is_restored else moved, node.path)
+        if restored == "safety.log":
+            shutil.copy(backup / restored, last.path)
+        for node in cluster.nodes:
+            await node.start()
+        await until(lambda: last.safety.load().height > signed_at + 1, [last])
+        bans = [node.safety.load().sign_above for node in cluster.nodes]
+        assert bans[:3] == [0, 0, 0]
+        assert bans[3] == 0 if restored == "nothing" else bans[3] >= signed_at
         assert witness.contradictions == []
 
 

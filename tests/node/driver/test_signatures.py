@@ -34,9 +34,10 @@ from chandlery.node.gossip.messages import (
     MAX_OBSERVED_SIGNATURES,
     GetSignatures,
     Signatures,
+    Status,
 )
 from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import Address
+from chandlery.node.primitives.types import ZERO_HASH, Address
 from chandlery.node.storage.memory import MemoryBlockStore, MemorySafetyLog
 from chandlery.node.storage.safety_log import Binding
 from chandlery.node.storage.system import SystemClock
@@ -135,10 +136,11 @@ class Asking:
         assert isinstance(message, GetSignatures)
         self.asked[peer] = message.request_id
 
-    def answer(self, peer: Address) -> bool:
+    def answer(self, peer: Address, height: int = 0) -> bool:
         """Have the peer report no signatures. Return whether the log is
         now confirmed.
         """
+        self.own.on_status(peer, Status(height, ZERO_HASH, 0, True))
         self.answers += 1
         self.own.on_signatures(peer, Signatures(self.asked[peer], ()))
         return self.own.is_confirmed
@@ -169,6 +171,16 @@ async def test_neither_strangers_nor_second_answers_count() -> None:
     asking.own.on_connected(first)
     assert not asking.answer(first)
     assert asking.answer(second)
+    await asking.context.tasks.close()
+
+
+async def test_a_peer_that_is_ahead_does_not_count_but_cannot_block_the_start() -> None:
+    asking = Asking(4)
+    asking.own.start()
+    ahead, level, last = asking.others
+    assert not asking.answer(ahead, height=10**9)
+    assert not asking.answer(level)
+    assert asking.answer(last)
     await asking.context.tasks.close()
 
 
