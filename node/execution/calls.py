@@ -6,6 +6,7 @@ documentation; go-ethereum accounts/abi/abi.go for the text of panic codes.
 """
 
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -13,6 +14,7 @@ from chandlery.node.chain.block import Header
 from chandlery.node.execution.executor import (
     ACCESS_TRACER,
     AccessList,
+    AccountProof,
     BlockEnv,
     Call,
     CallResult,
@@ -38,6 +40,13 @@ class BaseView:
 
     def scratch(self, env: BlockEnv) -> Scratch:
         raise NotImplementedError
+
+    def proof(self, account: Address, slots: Sequence[int]) -> AccountProof:
+        raise NotImplementedError
+
+    def storage_root(self, account: Address) -> Hash32:
+        """Return the root hash of the account's storage trie."""
+        return self.proof(account, []).storage_root
 
     def _edited(self, env: BlockEnv, overrides: Overrides) -> Scratch:
         scratch = self.scratch(env)

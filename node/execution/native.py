@@ -46,13 +46,17 @@ from chandlery.node.execution.executor import (
     TxError,
     UnknownState,
 )
-from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
 T = TypeVar("T")
 
 log = logging.getLogger("chandlery")
 
 MAX_WORD = 2**256 - 1
+NEARBY_CHANGES = 50_000
+"""Maximum number of state changes that are undone to compute the state root of a
+simulated block. Undoing them takes about half a second.
+"""
 REWIND_WAIT_S = 10.0
 _REWINDING = threading.Lock()
 """Allows only one old state trie to be rebuilt at a time, because each rebuild may take
@@ -174,10 +178,9 @@ class NativeExecutor:
     def view(self, digest: Hash32) -> "NativeView":
         """Return a view of a committed block's state.
 
-        An archive node reads old accounts and slots from an index. Any other read of an
-        old state, such as a proof, must first rebuild that block's trie. This takes
-        time in proportion to the changes since that block, and may raise
-        StateTooDistant.
+        An archive node reads old accounts and slots from an index. A proof must first
+        rebuild that block's trie. This takes time in proportion to the changes since
+        that block, and may raise StateTooDistant.
         """
         # Executors for development chains and older builds of the Rust package have no
         # index of historical state, so fall back to the plain `view` method.
@@ -185,7 +188,16 @@ class NativeExecutor:
         found = self._open_view(opener, digest)
         if getattr(found, "has_trie", True):
             return NativeView(found)
-        return NativeView(found, cache(partial(self._rewound, digest)))
+        nearby = cache(partial(self._nearby, digest))
+        return NativeView(found, cache(partial(self._rewound, digest)), nearby)
+
+    def _nearby(self, digest: Hash32) -> Any:
+        """Return a Rust view with a trie, or None if the block is too old for one."""
+        opener = partial(self._native.view_within, changes=NEARBY_CHANGES)
+        try:
+            return self._open_view(opener, digest)
+        except StateTooDistant:
+            return None
 
     def _rewound(self, digest: Hash32) -> Any:
         if not _REWINDING.acquire(timeout=REWIND_WAIT_S):
@@ -224,12 +236,19 @@ class NativeView(BaseView):
 
     `native` is the Rust view object. For an old block, that object may read from an
     index instead of a state trie. Proofs need the trie, so `rewound` is then a function
-    that rebuilds the trie and returns a second Rust view.
+    that rebuilds the trie and returns a second Rust view. `nearby` does the same if
+    that is cheap, and otherwise returns None.
     """
 
-    def __init__(self, native: Any, rewound: Callable[[], Any] | None = None) -> None:
+    def __init__(
+        self,
+        native: Any,
+        rewound: Callable[[], Any] | None = None,
+        nearby: Callable[[], Any] | None = None,
+    ) -> None:
         self._native = native
         self._rewound = rewound
+        self._nearby = nearby
 
     def _with_trie(self) -> Any:
         return self._rewound() if self._rewound else self._native
@@ -268,8 +287,12 @@ class NativeView(BaseView):
         proofs = tuple((slot, value, tuple(path)) for slot, value, path in storage)
         return AccountProof(balance, nonce, code_hash, root, tuple(nodes), proofs)
 
+    def storage_root(self, account: Address) -> Hash32:
+        recorded = self._native.storage_root(account) if self._rewound else None
+        return recorded or super().storage_root(account)
+
     def scratch(self, env: BlockEnv) -> "NativeScratch":
-        return NativeScratch(self._native.scratch(_env(env)), self._rewound)
+        return NativeScratch(self._native.scratch(_env(env)), self._nearby)
 
     def build(
         self, parent: Header, env: BlockEnv, raws: Sequence[bytes], limits: BuildLimits
@@ -316,11 +339,11 @@ class NativeScratch:
     state.
     """
 
-    __slots__ = ("_native", "_rewound")
+    __slots__ = ("_native", "_nearby")
 
-    def __init__(self, native: Any, rewound: Callable[[], Any] | None = None) -> None:
+    def __init__(self, native: Any, nearby: Callable[[], Any] | None = None) -> None:
         self._native = native
-        self._rewound = rewound
+        self._nearby = nearby
 
     def balance(self, account: Address) -> int:
         """Return the account's balance in wei."""
@@ -359,12 +382,14 @@ class NativeScratch:
         self._native.end_block()
 
     def root(self) -> Hash32:
-        if self._rewound:
-            return Hash32(self._native.root(self._rewound()))
-        return Hash32(self._native.root())
+        """Return the state root, or zero if the copied state is too old to have one."""
+        if self._nearby is None:
+            return Hash32(self._native.root())
+        with_trie = self._nearby()
+        return Hash32(self._native.root(with_trie)) if with_trie else ZERO_HASH
 
     def copy(self) -> "NativeScratch":
-        return NativeScratch(self._native.copy(), self._rewound)
+        return NativeScratch(self._native.copy(), self._nearby)
 
 
 class NativeImporter:

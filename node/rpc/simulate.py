@@ -3,7 +3,8 @@
 Each call runs on the state that the previous call left. A simulated block behaves like
 a real one: system contracts are called, BLOCKHASH covers simulated and real ancestors,
 and the header has the resulting trie roots. Transaction signatures and the header's
-extra data are empty, so the block hash differs from that of a real block.
+extra data are empty, so the block hash differs from that of a real block. The state
+root is zero if the base block is too old for the executor to compute the root cheaply.
 
 A call that reverts is a normal result. A call that would be an invalid transaction
 fails the whole request, with the specification's error codes (-38010 to -38025).

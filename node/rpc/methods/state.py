@@ -128,12 +128,14 @@ class StateMethods:
         header, view = await self._chain.state_at(params.block(1))
 
         def read() -> dict[str, str]:
-            # The storage root is taken from the account's Merkle proof, and stays zero
-            # if no proof is available. Proofs can be unavailable on a chain that was
-            # forked from a remote chain, because only part of the storage is local.
+            # The storage root stays zero on a chain that was forked from a remote chain
+            # if the root is unknown, because only part of the storage is local.
             root = ZERO_HASH
             with suppress(RemoteFailed):
-                root = view.proof(account, []).storage_root
+                if isinstance(view, BaseView):
+                    root = view.storage_root(account)
+                else:
+                    root = view.proof(account, []).storage_root
             return {
                 "balance": hex(view.balance(account)),
                 "nonce": hex(view.nonce(account)),

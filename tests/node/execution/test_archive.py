@@ -71,6 +71,7 @@ def values(view) -> list:
     accounts = (ALICE, NEWCOMER, STORE, WIPED)
     return [
         [(view.nonce(at), view.balance(at), view.code(at)) for at in accounts],
+        [view.storage_root(at) for at in accounts],
         [view.slot(at, slot) for at in (STORE, WIPED) for slot in (*SLOTS, 100)],
     ]
 
@@ -101,6 +102,28 @@ def test_every_old_state_equals_that_of_the_reference(tmp_path, genesis, is_rest
     with closing(executor):
         assert not executor.view(genesis.digest)._native.has_trie  # Nothing is rewound.
         assert_same_history(chain, executor, tmp_path)
+
+
+@native
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_only_a_proof_needs_the_trie_of_a_distant_state(
+    tmp_path, genesis, monkeypatch, is_restarted
+):
+    executor = open_executor("native", tmp_path, genesis, "", SHORT_WINDOW)
+    chain, accounts = LocalChain(executor, genesis), (ALICE, NEWCOMER, STORE, WIPED)
+    grow(chain, 16)
+    views = [executor.view(header.digest) for header in headers(chain)[:-1]]
+    roots = [[view.proof(at, []).storage_root for at in accounts] for view in views]
+    if is_restarted:
+        executor.close()
+        executor = open_executor("native", tmp_path, genesis, "", SHORT_WINDOW)
+    monkeypatch.setattr("chandlery.node.execution.native.NEARBY_CHANGES", 1)
+    monkeypatch.setattr(executor, "_rewound", lambda _: pytest.fail("rewound"))
+    with closing(executor):
+        views = [executor.view(header.digest) for header in headers(chain)[:-1]]
+        assert [[v.storage_root(at) for at in accounts] for v in views] == roots
+        scratch = views[1].scratch(BlockEnv.of(headers(chain)[1]))
+        assert (scratch.nonce(ALICE), scratch.root()) == (1, bytes(32))
 
 
 @native

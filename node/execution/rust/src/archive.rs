@@ -3,7 +3,7 @@
 //! The value of an account or slot after block N is in the undo record of the first later
 //! block that changed it. If no block did, it is the value in a newer state. The history index
 //! finds that block among the saved ones; the few unsaved ones are searched in memory.
-//! This yields values but no trie, so proofs and roots still need `window::Journey::run`.
+//! This yields values but no trie, so proofs and state roots need `window::Journey::run`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -74,7 +74,8 @@ impl Archived {
         if cached.values().map(|undo| undo.record.len()).sum::<usize>() > CACHED_BYTES {
             cached.clear();
         }
-        Ok(cached.entry(number).or_insert(Arc::new(Undo::new(record))).clone())
+        let undo = Arc::new(Undo::new(record, self.store.roots(number)?));
+        Ok(cached.entry(number).or_insert(undo).clone())
     }
 }
 
@@ -82,6 +83,17 @@ impl Earlier for Archived {
     fn account(&self, key: &B256) -> Result<Option<Option<AccountInfo>>, Fault> {
         let found = self.first(account_key(key), key, |change| Some(change.info))?;
         Ok(found.map(|(_, info)| info))
+    }
+
+    fn storage_root(&self, key: &B256) -> Result<Option<Option<B256>>, Fault> {
+        let Some((number, ())) = self.first(account_key(key), key, |_| Some(()))?
+        else {
+            return Ok(None);
+        };
+        match self.unsaved.get(&number) {
+            Some(past) => past.undo.root_of(key).map(Some),
+            None => self.undo(number)?.root_of(key).map(Some),
+        }
     }
 
     fn slot(&self, owner: &B256, key: &B256) -> Result<Option<U256>, Fault> {

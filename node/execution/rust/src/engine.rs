@@ -195,6 +195,23 @@ impl Engine {
         self.version(digest)
     }
 
+    /// Returns the state after a committed block with its trie. Fails with `Distant` if
+    /// that needs more than about `most_read` changes to be undone.
+    pub fn rewound(
+        &self,
+        digest: &B256,
+        most_read: usize,
+    ) -> Result<Arc<Version>, Trouble> {
+        if let Some(version) = self.lock().window.recent(digest) {
+            return Ok(version);
+        }
+        let rewind = self.lock().window.rewind(digest)?;
+        // Rewinding is slow, so it runs without the lock.
+        let version = Arc::new(rewind.run(&self.store, most_read)?);
+        self.lock().window.remember(version.clone());
+        Ok(version)
+    }
+
     /// Makes an executed block the head. Committing a committed block does nothing.
     pub fn commit(&self, digest: &B256) -> Result<(), Trouble> {
         let _span = Span::begin(Phase::Commit);
@@ -221,7 +238,7 @@ impl Engine {
         }
         inner.unsaved.blocks += 1;
         inner.unsaved.change_count += chosen.version.change_count;
-        drop(inner.window.push(chosen.version, &chosen.changes.before));
+        drop(inner.window.push(chosen.version, &chosen.changes.before)?);
         inner.window.release();
         self.give_up_pages(&mut inner)?;
         let due = self.due_checkpoint(&mut inner);
@@ -334,14 +351,7 @@ impl Chain for Engine {
     }
 
     fn version(&self, digest: &B256) -> Result<Arc<Version>, Trouble> {
-        if let Some(version) = self.lock().window.recent(digest) {
-            return Ok(version);
-        }
-        let rewind = self.lock().window.rewind(digest)?;
-        // Rewinding is slow, so it runs without the lock.
-        let version = Arc::new(rewind.run(&self.store)?);
-        self.lock().window.remember(version.clone());
-        Ok(version)
+        self.rewound(digest, usize::MAX)
     }
 
     fn pending(&self, digest: &B256) -> Option<Arc<Executed>> {

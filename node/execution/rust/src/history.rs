@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 use alloy_primitives::{B256, U256};
 
 use crate::error::Fault;
-use crate::state::{AccountChange, read_word, write_word};
+use crate::state::{Account, AccountChange, State, read_word, write_word};
 use crate::trie::take;
 
 /// Encodes a block's undo record.
@@ -62,24 +62,61 @@ pub fn decode(mut record: &[u8]) -> Result<Vec<(B256, AccountChange)>, Fault> {
     Ok(changes)
 }
 
+/// Encodes the storage roots that the changed accounts have in `state`, in the order of
+/// `changes`. An account without storage is written as zero, which takes one byte.
+pub fn encode_roots(
+    state: &State,
+    changes: &[(B256, AccountChange)],
+) -> Result<Vec<u8>, Fault> {
+    let mut out = Vec::new();
+    for (key, _) in changes {
+        let account = state.account_at(key)?.filter(|found| found.storage.is_some());
+        let root = account.map_or(B256::ZERO, |found| found.storage_root());
+        write_word(&root.into(), &mut out);
+    }
+    Ok(out)
+}
+
 /// The undo record of a block, decoded when it is first searched.
 #[derive(Default)]
 pub struct Undo {
     pub record: Vec<u8>,
+    /// The result of `encode_roots` for the state before the block. It is stored apart
+    /// from `record`, and is empty unless an archive node of this version wrote it.
+    pub roots: Vec<u8>,
     decoded: OnceLock<Result<Vec<(B256, AccountChange)>, Fault>>,
 }
 
 impl Undo {
-    pub fn new(record: Vec<u8>) -> Self {
-        Self { record, decoded: OnceLock::new() }
+    pub fn new(record: Vec<u8>, roots: Vec<u8>) -> Self {
+        Self { record, roots, decoded: OnceLock::new() }
+    }
+
+    fn changes(&self) -> Result<&Vec<(B256, AccountChange)>, Fault> {
+        self.decoded.get_or_init(|| decode(&self.record)).as_ref().map_err(Fault::clone)
     }
 
     /// Returns an account's values before the block, if the block changed the account.
     pub fn change_of(&self, key: &B256) -> Result<Option<&AccountChange>, Fault> {
-        let decoded = self.decoded.get_or_init(|| decode(&self.record));
-        let changes = decoded.as_ref().map_err(Fault::clone)?;
+        let changes = self.changes()?;
         let at = changes.binary_search_by_key(key, |change| change.0).ok();
         Ok(at.map(|at| &changes[at].1))
+    }
+
+    /// Returns a changed account's storage root before the block, if it was recorded.
+    pub fn root_of(&self, key: &B256) -> Result<Option<B256>, Fault> {
+        let mut from = &self.roots[..];
+        for (owner, _) in self.changes()? {
+            if from.is_empty() {
+                break;
+            }
+            let root = B256::from(read_word(&mut from)?);
+            if owner == key {
+                let empty = Account::default().storage_root();
+                return Ok(Some(if root.is_zero() { empty } else { root }));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -128,6 +165,7 @@ pub fn index_keys(
 pub struct Rewind {
     accounts: BTreeMap<B256, Old>,
     len: usize,
+    read: usize,
 }
 
 struct Old {
@@ -142,8 +180,14 @@ impl Rewind {
         self.len
     }
 
+    /// Returns the number of changes in the added records, counting repeated ones.
+    pub fn read(&self) -> usize {
+        self.read
+    }
+
     pub fn add(&mut self, record: &[u8]) -> Result<(), Fault> {
         for (key, change) in decode(record)? {
+            self.read += 1 + change.slots.len();
             let old = match self.accounts.entry(key) {
                 Entry::Occupied(found) => found.into_mut(),
                 Entry::Vacant(place) => {

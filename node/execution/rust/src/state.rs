@@ -206,6 +206,9 @@ pub type AccountInfo = (u64, U256, B256);
 pub trait Earlier: Send + Sync {
     /// Returns an account's old fields; the inner option is `None` if it did not exist.
     fn account(&self, key: &B256) -> Result<Option<Option<AccountInfo>>, Fault>;
+    /// Returns an account's old storage root; the inner option is `None` if it was not
+    /// recorded.
+    fn storage_root(&self, key: &B256) -> Result<Option<Option<B256>>, Fault>;
     fn slot(&self, owner: &B256, key: &B256) -> Result<Option<U256>, Fault>;
 }
 
@@ -294,6 +297,17 @@ impl State {
             code_hash,
             storage,
         }))
+    }
+
+    /// Returns an account's storage root, or `None` if only a rewind can compute it.
+    pub fn storage_root(&self, address: &Address) -> Result<Option<B256>, Fault> {
+        let key = keccak256(address);
+        if let Some(earlier) = &self.earlier
+            && let Some(root) = earlier.storage_root(&key)?
+        {
+            return Ok(root);
+        }
+        Ok(Some(self.account_in_trie(&key)?.unwrap_or_default().storage_root()))
     }
 
     fn account_in_trie(&self, key: &B256) -> Result<Option<Account>, Fault> {

@@ -241,6 +241,10 @@ impl Store {
                     past.digest.as_slice(),
                     &past.undo.record,
                 )?;
+                if !past.undo.roots.is_empty() {
+                    let key = past.number.to_be_bytes();
+                    tables.put(Records::Roots, &key, &past.undo.roots)?;
+                }
             }
             match checkpoint.keep_from {
                 None => index_blocks(tables, indexed, &checkpoint.blocks)?,
@@ -261,6 +265,11 @@ impl Store {
     /// Returns the undo record of block `number`, unless it was pruned.
     pub fn undo(&self, number: u64) -> Result<Option<Vec<u8>>, Fault> {
         Ok(self.file.undo(number)?)
+    }
+
+    /// Returns the storage roots that block `number` replaced (`Undo::roots`).
+    pub fn roots(&self, number: u64) -> Result<Vec<u8>, Fault> {
+        Ok(self.file.record(Records::Roots, &number.to_be_bytes())?.unwrap_or_default())
     }
 
     /// Returns the height of a saved block, unless it was pruned.

@@ -80,9 +80,13 @@ impl Window {
         &mut self,
         version: Arc<Version>,
         before: &[(B256, AccountChange)],
-    ) -> Vec<Arc<Version>> {
+    ) -> Result<Vec<Arc<Version>>, Fault> {
+        let roots = match self.is_archive {
+            true => history::encode_roots(&self.head().state, before)?,
+            false => Vec::new(),
+        };
         let (number, digest) = (version.position.number, version.position.digest);
-        let undo = Arc::new(Undo::new(history::encode(before)));
+        let undo = Arc::new(Undo::new(history::encode(before), roots));
         self.unsaved.insert(number, Past { number, digest, undo });
         self.numbers.insert(digest, number);
         self.change_count += version.change_count;
@@ -104,7 +108,7 @@ impl Window {
             // retained.
             self.change_count -= self.whole[0].change_count;
         }
-        dropped
+        Ok(dropped)
     }
 
     /// Frees the pages of versions that have no readers left. Call this after dropping
@@ -252,11 +256,13 @@ impl Journey {
         }))
     }
 
-    pub fn run(self, store: &Store) -> Result<Version, Trouble> {
+    /// Rebuilds the older version with its trie, reading about `most_read` changes at most.
+    pub fn run(self, store: &Store, most_read: usize) -> Result<Version, Trouble> {
         let mut rewind = Rewind::default();
         let until = Instant::now() + REWIND_TIME;
         for number in self.number + 1..=self.from.position.number {
-            if rewind.size() > REWOUND_CHANGES || Instant::now() >= until {
+            let is_large = rewind.size() > REWOUND_CHANGES || rewind.read() > most_read;
+            if is_large || Instant::now() >= until {
                 return Err(self.too_far());
             }
             match self.unsaved.get(&number) {
@@ -278,7 +284,7 @@ impl Journey {
 
     fn too_far(&self) -> Trouble {
         Trouble::Distant(format!(
-            "block {} lies too far back for a proof or state root: more than {REWOUND_CHANGES} \
+            "block {} lies too far back for a proof: more than {REWOUND_CHANGES} \
              accounts and slots changed since, or reading them takes more than {} s; ask for a \
              newer block",
             self.number,

@@ -136,6 +136,18 @@ impl Executor {
         view_of(py, &*self.engine, &digest)
     }
 
+    /// Like `view`, but raises `Distant` if more than about `changes` changes followed.
+    fn view_within(
+        &self,
+        py: Python<'_>,
+        digest: &[u8],
+        changes: usize,
+    ) -> PyResult<View> {
+        let digest = hash32(digest)?;
+        let version = py.detach(|| self.engine.rewound(&digest, changes));
+        Ok(View::new(native::view::View::of(&*self.engine, version.map_err(raised)?)))
+    }
+
     /// Like `view`, but an old state is read through the history index and has no trie.
     fn indexed_view(&self, py: Python<'_>, digest: &[u8]) -> PyResult<View> {
         let digest = hash32(digest)?;

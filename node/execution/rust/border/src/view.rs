@@ -106,6 +106,17 @@ impl View {
         word(py, &self.read(py, || self.inner.slot(&at, &slot))?)
     }
 
+    /// Returns an account's storage root, or None if only a rewind can compute it.
+    fn storage_root<'py>(
+        &self,
+        py: Python<'py>,
+        at: &[u8],
+    ) -> PyResult<Option<Bound<'py, PyBytes>>> {
+        let at = address(at)?;
+        let root = self.read(py, || self.inner.version.state.storage_root(&at))?;
+        Ok(root.map(|root| PyBytes::new(py, root.as_slice())))
+    }
+
     /// Returns the nonce and balance of each account.
     fn accounts<'py>(
         &self,

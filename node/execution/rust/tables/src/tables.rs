@@ -23,6 +23,8 @@ const NUMBERS: TableDefinition<Bytes, u64> = TableDefinition::new("numbers");
 /// The history index. Each key is 96 bits that identify an account or slot, followed by the
 /// number of a block that changed it.
 const HISTORY: TableDefinition<u128, ()> = TableDefinition::new("history");
+/// The storage roots that each block replaced, keyed by block number.
+const ROOTS: TableDefinition<Bytes, Bytes> = TableDefinition::new("roots");
 const META: TableDefinition<&str, Bytes> = TableDefinition::new("meta");
 
 /// The tables whose keys and values are byte strings.
@@ -35,6 +37,8 @@ pub enum Records {
     Patches,
     /// Contract bytecode, keyed by its hash.
     Code,
+    /// The storage roots that a block replaced, keyed by its big-endian number.
+    Roots,
 }
 
 /// All tables, opened in one write transaction.
@@ -42,6 +46,7 @@ pub struct Tables<'a> {
     trie: Table<'a, Bytes, Bytes>,
     patches: Table<'a, Bytes, Bytes>,
     code: Table<'a, Bytes, Bytes>,
+    roots: Table<'a, Bytes, Bytes>,
     undo: Table<'a, u64, Bytes>,
     digests: Table<'a, u64, Bytes>,
     numbers: Table<'a, Bytes, u64>,
@@ -55,6 +60,7 @@ impl<'a> Tables<'a> {
             trie: writing.open_table(TRIE)?,
             patches: writing.open_table(PATCHES)?,
             code: writing.open_table(CODE)?,
+            roots: writing.open_table(ROOTS)?,
             undo: writing.open_table(UNDO)?,
             digests: writing.open_table(DIGESTS)?,
             numbers: writing.open_table(NUMBERS)?,
@@ -68,6 +74,7 @@ impl<'a> Tables<'a> {
             Records::Trie => &mut self.trie,
             Records::Patches => &mut self.patches,
             Records::Code => &mut self.code,
+            Records::Roots => &mut self.roots,
         }
     }
 
@@ -119,6 +126,7 @@ impl<'a> Tables<'a> {
     }
 
     pub fn clear_history(&mut self) -> Result<(), Error> {
+        self.roots.retain(|_, _| false)?;
         Ok(self.history.retain(|_, ()| false)?)
     }
 
@@ -180,6 +188,7 @@ impl StateFile {
             Records::Trie => TRIE,
             Records::Patches => PATCHES,
             Records::Code => CODE,
+            Records::Roots => ROOTS,
         };
         self.get(table, key, <[u8]>::to_vec)
     }
