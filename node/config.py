@@ -106,7 +106,7 @@ class RpcConfig:
     """The TCP port to listen on."""
     token: str = field(default="", repr=False)
     """A secret of at least 16 characters. If it is set, every client must send
-    `Authorization: Bearer TOKEN`.
+    `Authorization: Bearer TOKEN`, or use the URL `http://token:TOKEN@HOST:PORT`.
     """
     allowed_hosts: tuple[str, ...] = ("localhost", "127.0.0.1", "[::1]")
     """The names that a request's Host header may have, as a defence against DNS

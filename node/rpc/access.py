@@ -2,6 +2,7 @@
 trusted proxies and TLS certificates.
 """
 
+import base64
 import hmac
 import logging
 import os
@@ -359,7 +360,8 @@ class Token:
     required.
 
     Clients send `Authorization: Bearer TOKEN` with each POST and when they open a
-    WebSocket. A development chain lets any client change its state, so it needs a token
+    WebSocket. A client that takes only a URL can use `http://token:TOKEN@HOST:PORT`
+    instead. A development chain lets any client change its state, so it needs a token
     to listen on an address other than loopback. The node's static web pages contain no
     chain data and are served without the token.
     """
@@ -372,6 +374,7 @@ class Token:
                 f"not {len(token)}"
             )
         self._expected = f"Bearer {token}".encode() if token else b""
+        self._from_url = b"Basic " + base64.b64encode(f"token:{token}".encode())
 
     def refuse(self, request: web.BaseRequest) -> web.Response | None:
         """Return a 401 response if the request lacks a required token, else None."""
@@ -380,7 +383,8 @@ class Token:
         if request.path not in RPC_PATHS:
             return None
         given = request.headers.get("authorization", "").encode(errors="replace")
-        if hmac.compare_digest(given, self._expected):
+        forms = self._expected, self._from_url
+        if any(hmac.compare_digest(given, form) for form in forms):
             return None
         words = (
             "this node requires a token: send the header Authorization: Bearer TOKEN"

@@ -97,6 +97,13 @@ async def test_with_the_token_all_is_as_ever() -> None:
             assert (await socket.receive_json())["result"] == "0x7a69"
 
 
+async def test_the_token_may_be_the_password_in_a_url() -> None:
+    async with serving(token=TOKEN) as url:
+        for login, wanted in ((f"token:{TOKEN}", 200), (f"token:{TOKEN}x", 401)):
+            status, _, _ = await post(url.replace("//", f"//{login}@"), {})
+            assert status == wanted
+
+
 async def test_pages_need_no_token_for_they_hold_nothing() -> None:
     async with (
         serving(token=TOKEN) as url,
