@@ -5,12 +5,15 @@ The validation lets a command report bad arguments before it starts any server.
 
 import asyncio
 import errno
+import re
 import socket
 
 from chandlery.central_baseline.dsn import DEFAULT_NAMES, Dsn, InvalidDsn, ShopNames
 from chandlery.central_baseline.errors import RefusedError, UsageError
-from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.ports import LOOPBACK, free_ports, refusal_of
 from chandlery.common.settings import Fields, Form
+
+MAX_HOST = 253  # This is the length limit of a DNS name.
 
 
 def claim_port(port: int | None, host: str = LOOPBACK) -> int:
@@ -37,6 +40,16 @@ def _why(error: OSError, host: str, port: int) -> str:
             "--port, or omit --port"
         )
     return f"port {port} on {host} cannot be used: {error.strerror}"
+
+
+def check_host(host: str) -> None:
+    """Raise UsageError unless a server on this machine can listen on `host`."""
+    is_plain = re.fullmatch(r"([a-z0-9-]{1,63}\.)*[a-z0-9-]{1,63}", host)
+    if not is_plain or len(host) > MAX_HOST or refusal_of(host, 0):
+        raise UsageError(
+            "--host must be an IPv4 address or a name of this machine, without a port, "
+            "or 0.0.0.0 for all of its addresses"
+        )
 
 
 def is_port(value: object) -> bool:

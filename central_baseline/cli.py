@@ -55,6 +55,7 @@ def _configure_up(verbs: Verbs) -> None:
     )
     add_place(up)
     _add_sizes(up)
+    _add_addresses(up)
     up.add_argument(
         "--dcs",
         default="raft",
@@ -84,14 +85,24 @@ def _configure_up(verbs: Verbs) -> None:
         "seconds; needs a load balancer, and must be at least 20 with standbys",
     )
     up.add_argument(
-        "--port", type=int, help="public HTTP port (default: any free port)"
-    )
-    up.add_argument(
         "--foreground",
         action="store_true",
         help="run in the foreground instead of as a daemon; Ctrl-C stops everything",
     )
     up.set_defaults(run=run_up)
+
+
+def _add_addresses(up: argparse.ArgumentParser) -> None:
+    up.add_argument(
+        "--host",
+        default="127.0.0.1",
+        type=str.lower,
+        help="the IPv4 address on which the public port and the token-protected admin "
+        "ports listen, or 0.0.0.0 for all addresses (default: 127.0.0.1)",
+    )
+    up.add_argument(
+        "--port", type=int, help="public HTTP port (default: any free port)"
+    )
 
 
 def _configure_manifests(verbs: Verbs) -> None:
@@ -334,6 +345,7 @@ def run_up(arguments: argparse.Namespace) -> int:
         detection_s=arguments.detection_s,
         database_name=arguments.database_name,
         balancers=arguments.balancers,
+        host=getattr(arguments, "host", Settings.host),
     )
     settings.check()
     detection_for(rung_named(settings.rung), settings.detection_s)

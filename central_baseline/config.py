@@ -12,12 +12,18 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
-from chandlery.central_baseline.addresses import check_dsn, claim_port, shop_names
+from chandlery.central_baseline.addresses import (
+    check_dsn,
+    check_host,
+    claim_port,
+    shop_names,
+)
 from chandlery.central_baseline.dsn import ShopNames
 from chandlery.central_baseline.errors import RefusedError, StorageError, UsageError
 from chandlery.central_baseline.rungs import RUNGS, rung_named
 from chandlery.common.documents import Unreadable, read_json, write_json
-from chandlery.common.ports import free_ports
+from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.processes.placement import Placement
 
 MAX_SERVERS = 8
 MAX_REPLICAS = 4
@@ -49,6 +55,7 @@ class Settings:
     # Name of the database to use on an existing PostgreSQL server.
     database_name: str | None = None
     balancers: int | None = None
+    host: str = LOOPBACK  # The public port and the admin ports listen on this address.
 
     @property
     def names(self) -> ShopNames:
@@ -78,6 +85,13 @@ class Settings:
             raise UsageError(
                 f"--dcs: {rung.name} has no database cluster, so it needs no lease"
             )
+        if self.host != LOOPBACK:
+            if rung.dns_regions:
+                raise UsageError(
+                    f"--host: {rung.name} emulates its regions on loopback addresses; "
+                    f"to deploy it, use `chandlery central manifests {rung.name}`"
+                )
+            check_host(self.host)
         if self.database_dsn is not None:
             check_dsn(self.database_dsn)
         shop_names(self.database_name, self.database_dsn)
@@ -250,12 +264,16 @@ class Layout:
                 return True
         return False
 
-    def secrets(self) -> Secrets:
-        """Load the topology's secrets, generating them on first use."""
+    def secrets(self, spread: Placement | None = None) -> Secrets:
+        """Load the topology's secrets, generating them on first use. If the shop has
+        several hosts, they are derived from the secret that those hosts share.
+        """
         known = read_if_there(self._secrets)
         if known is not None:
             return Secrets(**known)
         made = Secrets.fresh()
+        if spread is not None:
+            made = Secrets(*map(spread.password, asdict(made)))
         write_json(self._secrets, asdict(made))
         return made
 

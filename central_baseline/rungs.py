@@ -96,6 +96,16 @@ class Rung:
         regions, number = self.web_regions, int(app.removeprefix("app"))
         return regions[(number - 1) % len(regions)] if regions else None
 
+    def with_cores(self, cores: int) -> "Rung":
+        """Return this topology for a web server's machine with `cores` cores. Only the
+        topologies that run a worker on every core are affected.
+        """
+        if self.web.workers == 1:
+            return self
+        web = replace(self.web, workers=max(2, cores))
+        database = replace(self.database, max_connections=_for_workers(web.workers))
+        return replace(self, web=web, database=database)
+
     def with_balancers(self, count: int | None) -> "Rung":
         """Return a copy with `count` load balancers, or this topology if `count` is
         None. Raises UsageError for an unsupported count.

@@ -4,12 +4,12 @@ Only the endpoints are public. Everything else is bound to private addresses.
 """
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from importlib.metadata import version
 
-from chandlery.central_baseline.addresses import claim_port
+from chandlery.central_baseline.composition.addressing import Addressing, url_of
 from chandlery.central_baseline.composition.databases import (
     DatabasePart,
     elected_cluster,
@@ -25,7 +25,6 @@ from chandlery.central_baseline.composition.web_tier import (
     ScalingRule,
     WebTier,
     balanced_tier,
-    balancer_hosts,
     edge_hosts,
     edge_part,
     regional_dns,
@@ -45,11 +44,12 @@ from chandlery.central_baseline.servers.binaries import (
 )
 from chandlery.central_baseline.servers.caches import ValkeyServer
 from chandlery.central_baseline.supervisor import Endpoint, Fleet, Link, Plan, Scaler
-from chandlery.common.ports import LOOPBACK
 from chandlery.common.processes.component import Component
+from chandlery.common.processes.placement import placement_here
 from chandlery.common.showing import shown_error
 
 PeriodicTask = Callable[[Fleet], Awaitable[None]]
+Entrances = Mapping[str, tuple[str, int]]
 
 
 def compose(settings: Settings, layout: Layout) -> Plan:
@@ -57,31 +57,27 @@ def compose(settings: Settings, layout: Layout) -> Plan:
     function does not start them.
     """
     settings.check()
+    where = Addressing(settings.host, placement_here())
     rung = rung_named(settings.rung).with_balancers(settings.balancers)
-    secrets = layout.secrets()
-    port = claim_port(settings.port)
+    secrets = layout.secrets(where.spread)
+    entrances = where.entrances(rung, settings.port)
+    first, (_, port) = next(iter(entrances.items()))
+    if where.spread:
+        rung = rung.with_cores(where.spread.cores[where.private(first)])
     software = _software(settings, rung)
     detection = detection_for(rung, settings.detection_s)
     if said := detection.said_of(rung):
         software["failure detection"] = said
-    if settings.database_dsn is not None:
-        check_has_one_database(rung)
-        database = existing_database(settings.database_dsn, secrets, settings.names)
-    elif rung.replicas:
-        database = elected_cluster(rung, layout, secrets, settings, detection)
-    else:
-        cores = _core(1) if rung.pinned else None
-        database = one_database(rung, layout, secrets, cores)
+    database = _database(settings, rung, layout, secrets, where)
     web_cores = _core(0) if rung.pinned else None
-    cache = _cache(layout) if rung.cached else None
-    socket = str(cache.socket) if cache is not None else None
-    tier = WebTier(rung, layout, secrets, database, web_cores, socket, detection)
-    tier.origins = _origins(rung, port)
-    shape = _shape(settings, rung, tier, port)
+    cache = _cache(layout, where) if rung.cached else None
+    cache_address = cache.client_address if cache is not None else None
+    tier = WebTier(rung, layout, secrets, database, web_cores, cache_address, detection)
+    tier.origins, tier.where = _origins(rung, entrances, port), where
+    shape = _shape(settings, rung, tier, entrances)
     if cache is not None:
         shape.start_groups.append([[Component("cache", "cache", [cache])]])
-    hosts = balancer_hosts(rung) or {shape.entrance: LOOPBACK}
-    endpoints = [Endpoint(f"http://{at}:{port}", name) for name, at in hosts.items()]
+    endpoints = [Endpoint(url_of(*at), name) for name, at in entrances.items()]
     edges = EdgePart()
     if rung.regions:
         edges = edge_part(layout, rung.regions, port, detection)
@@ -91,33 +87,52 @@ def compose(settings: Settings, layout: Layout) -> Plan:
         shape.start_groups.append([edges.name_servers])
     plan = Plan(
         rung=rung.name,
-        start_groups=shape.start_groups,
+        start_groups=[
+            [[part for part in stage if where.is_here(part.name)] for stage in group]
+            for group in shape.start_groups
+        ],
         endpoints=endpoints + edges.endpoints,
         links=shape.links + edges.links,
         durability=database.durability,
         software=software,
         scalers=shape.scalers,
         background=shape.background,
-        is_serving=tier.is_serving,
         admin={
             "token": secrets.admin_token,
             "urls": tier.admin_urls,
             "dsn": database.audit_dsn,
             **({"agents": database.agents} if database.agents else {}),
             **({"dns": edges.addresses} if edges.addresses else {}),
+            **({"access_key": where.password("access")} if where.spread else {}),
         },
     )
+    # If the shop has several hosts, the benchmark waits until it serves.
+    if not where.spread:
+        plan.is_serving = tier.is_serving
     plan.before = partial(_install, plan, settings, secrets)
     return plan
 
 
-def _origins(rung: Rung, port: int) -> tuple[str, ...]:
+def _database(
+    settings: Settings, rung: Rung, layout: Layout, secrets: Secrets, where: Addressing
+) -> DatabasePart:
+    if settings.database_dsn is not None:
+        check_has_one_database(rung)
+        return existing_database(settings.database_dsn, secrets, settings.names)
+    if rung.replicas:
+        detection = detection_for(rung, settings.detection_s)
+        return elected_cluster(rung, layout, secrets, settings, detection, where)
+    return one_database(rung, layout, secrets, _core(1) if rung.pinned else None, where)
+
+
+def _origins(rung: Rung, entrances: Entrances, port: int) -> tuple[str, ...]:
     """Return the shop's public base URLs, between which the browser can fail over.
 
     The result is empty if the shop has only one public URL.
     """
-    hosts = (*balancer_hosts(rung).values(), *edge_hosts(rung.regions).values())
-    return tuple(f"http://{host}:{port}" for host in hosts if len(hosts) > 1)
+    edges = ((host, port) for host in edge_hosts(rung.regions).values())
+    urls = tuple(url_of(*at) for at in (*entrances.values(), *edges))
+    return urls if len(urls) > 1 else ()
 
 
 @dataclass
@@ -127,23 +142,25 @@ class _Shape:
     """
 
     start_groups: list[list[list[Component]]]
-    entrance: str  # Customers connect to the component with this name.
     links: list[Link]
     scalers: dict[str, Scaler]
     background: list[PeriodicTask] = field(default_factory=list)
 
 
-def _shape(settings: Settings, rung: Rung, tier: WebTier, port: int) -> _Shape:
+def _shape(
+    settings: Settings, rung: Rung, tier: WebTier, entrances: Entrances
+) -> _Shape:
     database = tier.database
+    _, port = next(iter(entrances.values()))
     if rung.together:
         servers = [*database.servers, *tier.servers("server", port)]
-        return _Shape([[[Component("server", "server", servers)]]], "server", [], {})
+        return _Shape([[[Component("server", "server", servers)]]], [], {})
     if not rung.balanced:
         app = tier.component("app1", port)
         links = _database_links([app], database)
-        return _Shape([[database.components], [[app]]], "app1", links, {})
+        return _Shape([[database.components], [[app]]], links, {})
     count = settings.servers if settings.servers is not None else rung.servers
-    balanced = balanced_tier(tier, count, port)
+    balanced = balanced_tier(tier, count, port, entrances)
     links = [
         Link(balancer.name, name, at)
         for balancer in balanced.balancers
@@ -151,15 +168,18 @@ def _shape(settings: Settings, rung: Rung, tier: WebTier, port: int) -> _Shape:
     ]
     return _Shape(
         [[database.components], [balanced.apps, balanced.balancers]],
-        "balancer",
         links + _database_links(balanced.apps, database),
         {"web": balanced.scaler},
         _background_tasks(settings, count, balanced, tier.layout),
     )
 
 
-def _cache(layout: Layout) -> ValkeyServer:
-    return ValkeyServer(layout.run / "cache", layout.log("cache"))
+def _cache(layout: Layout, where: Addressing) -> ValkeyServer:
+    listen = None
+    if where.spread:
+        listen = where.private("cache"), where.ports("cache", 1)[0]
+    password = where.password("cache")
+    return ValkeyServer(layout.run / "cache", layout.log("cache"), listen, password)
 
 
 def _background_tasks(

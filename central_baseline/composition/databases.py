@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 import asyncpg
 
 from chandlery.central_baseline.addresses import check_dsn
+from chandlery.central_baseline.composition.addressing import ON_LOOPBACK, Addressing
 from chandlery.central_baseline.composition.detection import Detection
 from chandlery.central_baseline.config import Layout, Passwords, Secrets, Settings
 from chandlery.central_baseline.db.database import connected
@@ -96,11 +97,21 @@ class DatabasePart:
 
 
 def one_database(
-    rung: Rung, layout: Layout, secrets: Secrets, cores: frozenset[int] | None
+    rung: Rung,
+    layout: Layout,
+    secrets: Secrets,
+    cores: frozenset[int] | None,
+    where: Addressing = ON_LOOPBACK,
 ) -> DatabasePart:
     """Build a database that consists of one PostgreSQL server."""
+    # A component's first two ports are for its web server, if it has one.
+    name = "server" if rung.together else "database"
     place = PostgresPlace(
-        layout.folder / "database", layout.log("database"), LOOPBACK, free_ports(1)[0]
+        layout.folder / "database",
+        layout.log("database"),
+        where.private(name),
+        where.ports(name, 3)[2],
+        clients=where.database_clients,
     )
     server = PostgresServer(place, secrets, rung.database, cores)
     access = Access(place.dsn("shop", secrets.shop))
@@ -121,19 +132,23 @@ def elected_cluster(
     secrets: Secrets,
     settings: Settings,
     detection: Detection,
+    where: Addressing = ON_LOOPBACK,
 ) -> DatabasePart:
     """Build a Patroni cluster with standbys, and a proxy for each app server."""
     replicas = settings.replicas if settings.replicas is not None else rung.replicas
-    nodes = _places(layout, replicas + 1)
+    nodes = _places(layout, replicas + 1, where)
     cluster = Cluster(
         nodes,
         secrets,
         rung.database,
         _etcd_hosts(settings.dcs),
+        raft_password=where.password("raft"),
+        clients=where.database_clients,
         lease_s=detection.lease_s,
         silence_s=detection.silence_s,
     )
-    setup = ClusterSetup(cluster)
+    # If the nodes have several hosts, only the first node's host runs the setup.
+    setup = ClusterSetup(cluster, is_done=not where.is_here(nodes[0].name))
 
     def access(app: str) -> Access:
         port, health_port = free_ports(2)
@@ -173,10 +188,10 @@ class ClusterSetup:
     the cluster's first start.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, is_done: bool = False) -> None:
         self._cluster = cluster
         self._busy = asyncio.Lock()
-        self._done = False
+        self._done = is_done
 
     async def ensure(self) -> None:
         """Run the setup once. Raises StartError if no primary is available in time."""
@@ -205,16 +220,16 @@ class ClusterSetup:
         self._done = True
 
 
-def _places(layout: Layout, count: int) -> list[NodePlace]:
+def _places(layout: Layout, count: int, where: Addressing) -> list[NodePlace]:
     places = []
     for number in range(1, count + 1):
         name = f"db{number}"
         # Reuse the same ports on every start, because Patroni saves the port numbers in
         # the cluster's persistent state.
-        postgres, rest, raft = layout.kept_ports(name, 3)
-        folder = layout.folder / name
-        log = layout.log(name)
-        places.append(NodePlace(name, folder, log, LOOPBACK, postgres, rest, raft))
+        ports = where.ports(name, 3) if where.spread else layout.kept_ports(name, 3)
+        postgres, rest, raft = ports
+        folder, log, host = layout.folder / name, layout.log(name), where.private(name)
+        places.append(NodePlace(name, folder, log, host, postgres, rest, raft))
     return places
 
 

@@ -16,9 +16,9 @@ from the target. It scales out immediately, at most doubling the number of serve
 never scales in below the highest number that was desired during a recent time window.
 The load is HAProxy's average number of active and queued requests.
 
-All IP addresses are on loopback. Edge caches use 127.0.1.N, a second load balancer uses
-127.0.2.1, and the customers of region N use 127.N.0.0/16. There is no latency between
-regions unless it is injected.
+By default, all IP addresses are on loopback (see addressing.py). Edge caches use
+127.0.1.N, a second load balancer uses 127.0.2.1, and the customers of region N use
+127.N.0.0/16. There is no latency between regions unless it is injected.
 
 Source: kubernetes.io, "Horizontal Pod Autoscaling", algorithm details.
 """
@@ -38,7 +38,13 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from chandlery.central_baseline.addresses import claim_port, http_status
+from chandlery.central_baseline.addresses import http_status
+from chandlery.central_baseline.composition.addressing import (
+    ON_LOOPBACK,
+    Addressing,
+    balancer_hosts,
+    url_of,
+)
 from chandlery.central_baseline.composition.databases import DatabasePart
 from chandlery.central_baseline.composition.detection import (
     DEFAULT_DETECTION,
@@ -217,6 +223,7 @@ class WebTier:
     join: Join | None = None
     # The shop's public base URLs. Empty if the shop has only one.
     origins: tuple[str, ...] = ()
+    where: Addressing = ON_LOOPBACK
 
     def servers(self, name: str, port: int) -> list[ServerProcess]:
         """Return the processes that make up one app server.
@@ -229,13 +236,13 @@ class WebTier:
         durability, folder = self.database.durability, self.layout.folder
         page = page_facts(self.rung.name, durability, folder, self.origins)
         found: list[ServerProcess] = list(access.beside)
-        for worker, admin_port in enumerate(free_ports(size.workers), start=1):
-            self.admin_urls.append(f"http://{LOOPBACK}:{admin_port}")
+        where = self.where
+        for worker, (admin_host, admin_port) in enumerate(self._admin(name), start=1):
             settings = WebSettings(
                 name=name,
-                host=LOOPBACK,
+                host=where.private(name) if self.rung.balanced else where.public(name),
                 port=port,
-                admin_host=LOOPBACK,
+                admin_host=admin_host,
                 admin_port=admin_port,
                 admin_token=self.secrets.admin_token,
                 primary_dsn=access.primary_dsn,
@@ -246,6 +253,7 @@ class WebTier:
                 replica_dsns=self.database.replica_dsns,
                 cache_address=self.cache_address,
                 page=page,
+                access_key=where.password("access") or None,
             )
             log = self.layout.log(name)
             process = f"web{worker}"
@@ -254,6 +262,18 @@ class WebTier:
                 WebServer(settings, self.layout.run, log, process, self.cores, joined)
             )
         return found
+
+    def _admin(self, name: str) -> list[tuple[str, int]]:
+        """Return the admin address of each worker of an app server, and add those that
+        the shop's operator can reach to `admin_urls`.
+        """
+        host, workers = self.where.public(name), self.rung.web.workers
+        if self.where.spread:
+            opened = [(host, self.where.ports(name, 2)[1])]
+        else:
+            opened = [(host, port) for port in free_ports(workers, host)]
+        self.admin_urls += [url_of(*at) for at in opened]
+        return opened + [(LOOPBACK, port) for port in free_ports(workers - len(opened))]
 
     async def is_serving(self) -> bool:
         """Return True if every app server can reach its database."""
@@ -504,24 +524,24 @@ class BalancedTier:
         return self.balancers[0]
 
 
-def balancer_hosts(rung: Rung) -> dict[str, str]:
-    """Return the IP address of each load balancer.
-
-    All balancers use the same port, so that one DNS name can resolve to any of them.
+def balanced_tier(
+    tier: WebTier,
+    count: int,
+    public_port: int,
+    entrances: Mapping[str, tuple[str, int]] | None = None,
+) -> BalancedTier:
+    """Build `count` app servers and their load balancers. The balancers listen on
+    `public_port`, unless `entrances` gives the address and port of each.
     """
-    return dict(zip(rung.balancer_names, (LOOPBACK, "127.0.2.1"), strict=False))
-
-
-def balanced_tier(tier: WebTier, count: int, public_port: int) -> BalancedTier:
-    """Build `count` app servers, and load balancers that listen on `public_port`."""
     members: dict[str, str] = {}
-    haproxies = {}
-    for name, host in balancer_hosts(tier.rung).items():
+    haproxies, where = {}, tier.where
+    entrances = entrances or where.entrances(tier.rung, public_port)
+    for name, (host, port) in entrances.items():
         folder = tier.layout.run / name.replace("balancer", "lb")
         folder.mkdir(exist_ok=True)
         place = BalancerPlace(
             host,
-            claim_port(public_port, host),
+            port,
             folder,
             tier.layout.log(name),
             tier.detection.balancer,
@@ -531,9 +551,10 @@ def balanced_tier(tier: WebTier, count: int, public_port: int) -> BalancedTier:
     runtime = Balancers([haproxy.runtime for haproxy in haproxies.values()])
     tier.join = runtime.until_in_rotation
     apps = []
-    for number, port in enumerate(free_ports(count), start=1):
-        apps.append(tier.component(f"app{number}", port))
-        members[f"app{number}"] = f"{LOOPBACK}:{port}"
+    for name in (f"app{number}" for number in range(1, count + 1)):
+        (port,) = where.ports(name, 1)
+        apps.append(tier.component(name, port))
+        members[name] = f"{where.private(name)}:{port}"
     return BalancedTier(
         apps,
         [Component(name, "balancer", [each]) for name, each in haproxies.items()],

@@ -19,6 +19,7 @@ Source: user_namespaces(7); PostgreSQL's check in src/backend/main/main.c.
 """
 
 import importlib.util
+import json
 import os
 import platform
 import re
@@ -336,3 +337,20 @@ class InstalledServer:
 
     async def after_ready(self) -> None:
         """Hook that runs once the server is ready. Subclasses may override it."""
+
+
+def survey() -> dict[str, dict[str, str]]:
+    """Return the version of each server program, or the reason why it cannot run."""
+    found = {}
+    for program in (POSTGRES, HAPROXY, VALKEY):
+        try:
+            server_account(path := find(program))
+            found[program.name] = {"version": version_of(path)}
+        except UsageError as error:
+            found[program.name] = {"problem": str(error)}
+    return found
+
+
+# The benchmark runs this module on each host of a cluster before it starts anything.
+if __name__ == "__main__":
+    print(json.dumps(survey()))

@@ -5,8 +5,9 @@ origin server fails, nginx serves stale copies for as long as their Cache-Contro
 allows. API requests are forwarded uncached and are never retried. The X-Cache-Status
 response header shows whether the cache was used.
 
-Valkey keeps everything in memory and listens on a Unix socket. If Valkey fails, the app
-servers read from the database instead.
+Valkey keeps everything in memory. It listens on a Unix socket, or on a TCP port with a
+password if the shop has several hosts. If Valkey fails, the app servers read from the
+database instead.
 
 Source: ngx_http_proxy_module (proxy_cache_path: an entry that is not requested for the
 `inactive` time is removed, even if it is still fresh).
@@ -145,14 +146,28 @@ class ValkeyServer(InstalledServer):
     name = "valkey"
     program = VALKEY
 
-    def __init__(self, folder: Path, log: Path) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        log: Path,
+        listen: tuple[str, int] | None = None,
+        password: str = "",
+    ) -> None:
         self.socket = folder / "valkey.sock"
-        super().__init__(folder, log, str(self.socket))
+        self._host, self._port = listen or (LOOPBACK, 0)
+        self._password = password
+        address = f"{self._host}:{self._port}" if listen else str(self.socket)
+        self.client_address = f"valkey://:{password}@{address}" if listen else address
+        super().__init__(folder, log, address)
+
+    def files(self) -> dict[str, str]:
+        # The password is in a file because all users can see command lines.
+        return {"valkey.conf": f'requirepass "{self._password}"\n'}
 
     def command(self) -> Command:
         options = {
-            "port": "0",
-            "bind": LOOPBACK,
+            "port": str(self._port),
+            "bind": self._host,
             "unixsocket": str(self.socket),
             "unixsocketperm": "700",
             "maxmemory": MEMORY,
@@ -164,10 +179,10 @@ class ValkeyServer(InstalledServer):
         words = (
             word for name, value in options.items() for word in (f"--{name}", value)
         )
-        return self.started(*words)
+        return self.started(str(self.folder / "valkey.conf"), *words)
 
     async def is_ready(self) -> bool:
-        cache = Cache(str(self.socket))
+        cache = Cache(self.client_address)
         try:
             return await cache.is_alive()
         finally:

@@ -66,8 +66,7 @@ SCHEMA_POLL_S = 0.5
 
 def public_app(services: Services) -> web.Application:
     """Build the application with the public routes."""
-    app = web.Application(middlewares=[around], client_max_size=MAX_BATCH_BODY)
-    app[SERVICES] = services
+    app = _application(services, MAX_BATCH_BODY)
     openapi.add_routes(app.router)
     if origins := services.settings.page.get("entrances"):
         open_to_origins(app, origins)
@@ -77,10 +76,17 @@ def public_app(services: Services) -> web.Application:
 
 def admin_app(services: Services) -> web.Application:
     """Build the application with the operator's private routes."""
-    app = web.Application(middlewares=[around], client_max_size=operating.MAX_BODY)
-    app[SERVICES] = services
+    app = _application(services, operating.MAX_BODY)
     openapi.add_routes(app.router, api=False)
     operating.add_admin_routes(app.router)
+    return app
+
+
+def _application(services: Services, max_body: int) -> web.Application:
+    app = web.Application(middlewares=[around], client_max_size=max_body)
+    if services.settings.access_key is not None:
+        app.middlewares.append(operating.require_access_key)
+    app[SERVICES] = services
     return app
 
 

@@ -9,6 +9,7 @@ import asyncio
 import hmac
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from chandlery.central_baseline.db import accounts, orders
 from chandlery.central_baseline.db.database import DatabaseUnavailable, Overloaded
@@ -28,6 +29,7 @@ from chandlery.central_baseline.web.messages import (
 )
 from chandlery.central_baseline.web.orders import MAX_ID
 from chandlery.central_baseline.web.services import Services, services_of
+from chandlery.common.processes.placement import ACCESS_HEADER
 from chandlery.shop_contract.rules import Party, Reason
 
 MAX_PROVISIONED = 5_000  # One request can provision at most this many accounts.
@@ -39,6 +41,7 @@ PROVISION = {
     "roles": texts(len(Party)).optional(()),
     "delivery": DELIVERY.optional(),
 }
+HEALTH_CHECKS = ("/health", "/ready")
 
 
 def add_admin_routes(router: web.UrlDispatcher) -> None:
@@ -130,6 +133,18 @@ def _operators(request: web.Request) -> Services:
     if not hmac.compare_digest(sent.encode(), wanted.encode()):
         raise Refusal(401, "not_signed_in", "send the admin token from admin.json")
     return services
+
+
+@web.middleware
+async def require_access_key(
+    request: web.Request, handler: Handler
+) -> web.StreamResponse:
+    """Refuse a request that lacks the shop's access key, except for a health check."""
+    sent = request.headers.get(ACCESS_HEADER, "").encode(errors="replace")
+    wanted = str(services_of(request).settings.access_key).encode()
+    if request.path not in HEALTH_CHECKS and not hmac.compare_digest(sent, wanted):
+        raise Refusal(401, "not_signed_in", f"send the header {ACCESS_HEADER}")
+    return await handler(request)
 
 
 async def live(_: web.Request) -> web.Response:

@@ -204,3 +204,21 @@ def test_a_folder_says_itself_which_rung_it_is(folder: Path) -> None:
     neither = told("status")
     assert neither.returncode == 2
     assert "name a topology" in neither.stderr
+
+
+@pytest.mark.parametrize(
+    ("rung", "host", "cause"),
+    [
+        ("single", "192.0.2.1", "an IPv4 address or a name of this machine"),
+        ("single", "127.0.0.1:8000", "without a port"),
+        ("single", "::", "IPv4"),
+        ("cdn", "0.0.0.0", "central manifests cdn"),
+    ],
+)
+def test_an_unusable_host_is_refused_before_anything_is_written(
+    rung: str, host: str, cause: str, tmp_path: Path
+) -> None:
+    ran = told("up", rung, "--host", host, "--dir", str(tmp_path / "shop"))
+    assert ran.returncode == 2
+    assert cause in ran.stderr
+    assert not (tmp_path / "shop").exists()

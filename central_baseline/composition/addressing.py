@@ -1,0 +1,96 @@
+"""Chooses the address and ports on which each component listens.
+
+By default, everything listens on loopback. `chandlery central up --host` opens the
+public port and the admin ports, which need the admin token. If the benchmark spreads a
+shop over several hosts, each component listens on its host's address, and every port
+needs a password.
+"""
+
+import socket
+from dataclasses import dataclass
+
+import psutil
+
+from chandlery.central_baseline.addresses import claim_port
+from chandlery.central_baseline.rungs import Rung
+from chandlery.common.ports import EVERYWHERE, LOOPBACK, free_ports
+from chandlery.common.processes.placement import Placement
+
+
+@dataclass(frozen=True)
+class Addressing:
+    """`host` is the value of `--host`. `spread` is set for a shop on a cluster."""
+
+    host: str = LOOPBACK
+    spread: Placement | None = None
+
+    def private(self, component: str) -> str:
+        """Return the address at which other components reach a component."""
+        return self.spread.hosts[component] if self.spread else LOOPBACK
+
+    def public(self, component: str) -> str:
+        """Return the address on which a component listens for the shop's clients."""
+        return self.spread.hosts[component] if self.spread else self.host
+
+    def ports(self, component: str, count: int) -> list[int]:
+        """Return ports for a component to listen on at its private address."""
+        if self.spread:
+            return list(self.spread.ports(component)[:count])
+        return free_ports(count)
+
+    def is_here(self, component: str) -> bool:
+        """Return whether a component runs on this machine."""
+        return not self.spread or self.spread.hosts[component] == self.spread.here
+
+    def password(self, purpose: str) -> str:
+        """Return a password that only a shop on several hosts needs, or else ""."""
+        return self.spread.password(purpose) if self.spread else ""
+
+    @property
+    def database_clients(self) -> str:
+        """The addresses that may log in to PostgreSQL, in pg_hba.conf syntax."""
+        return "all" if self.spread else "127.0.0.0/8"
+
+    def entrances(self, rung: Rung, port: int | None) -> dict[str, tuple[str, int]]:
+        """Return the listening address and port of each component that clients use.
+
+        On loopback, load balancers share a port and differ in their address. With
+        `--host` they share the address, and the second one takes the next port.
+        """
+        names = rung.balancer_names or ("server" if rung.together else "app1",)
+        if self.spread:
+            return {name: (self.public(name), self.ports(name, 1)[0]) for name in names}
+        if self.host != LOOPBACK:
+            return {
+                name: (self.host, claim_port(port and port + number, self.host))
+                for number, name in enumerate(names)
+            }
+        port = claim_port(port)
+        hosts = balancer_hosts(rung) or {names[0]: LOOPBACK}
+        return {name: (host, claim_port(port, host)) for name, host in hosts.items()}
+
+
+ON_LOOPBACK = Addressing()
+
+
+def balancer_hosts(rung: Rung) -> dict[str, str]:
+    """Return the loopback address of each load balancer.
+
+    All balancers use the same port, so that one DNS name can resolve to any of them.
+    """
+    return dict(zip(rung.balancer_names, (LOOPBACK, "127.0.2.1"), strict=False))
+
+
+def url_of(host: str, port: int) -> str:
+    """Return the URL of a listening address. For 0.0.0.0, the URL has this machine's
+    first IPv4 address that is not on loopback.
+    """
+    if host in EVERYWHERE:
+        outer = (
+            one.address
+            for interface in psutil.net_if_addrs().values()
+            for one in interface
+            if one.family == socket.AF_INET and not one.address.startswith("127.")
+        )
+        host = next(outer, LOOPBACK)
+    return f"http://{host}:{port}"
