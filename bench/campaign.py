@@ -12,7 +12,8 @@ for the machine.
 
 An interrupted run (Ctrl-C, a reboot, a full disk) may leave one partial trial. When the
 run is resumed, the partial samples are kept and the trial is repeated under the next
-trial number.
+trial number. The loss of a Dask worker also ends the run. The measurement in progress
+is then set aside as invalid, so that it never counts against the target.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ import shutil
 import signal
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from shlex import quote
@@ -40,7 +41,9 @@ from chandlery.bench.analysis.run import (
 )
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.cli import Terminal
+from chandlery.bench.cluster.launch import Cluster, ClusterLauncher
 from chandlery.bench.errors import BenchError, StorageError
+from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.report.headline import trial_line
 from chandlery.bench.results.descriptor import DETECTION
 from chandlery.bench.results.folder import (
@@ -361,9 +364,13 @@ def _put_aside(folder: RunFolder, target: str) -> None:
         readable.update(path for _, path in folder.finished(target, kind))
         for _, path in folder.numbered(target, kind):
             if path not in readable:
-                aside = path.with_name(f"interrupted-{path.name}")
-                shutil.rmtree(aside, ignore_errors=True)
-                path.rename(aside)
+                _discard(path)
+
+
+def _discard(path: Path) -> None:
+    aside = path.with_name(f"interrupted-{path.name}")
+    shutil.rmtree(aside, ignore_errors=True)
+    path.rename(aside)
 
 
 def save_target(folder: RunFolder, state: TargetState) -> None:
@@ -382,8 +389,9 @@ def how_to_go_on(run: Path) -> str:
 class Campaign:
     """A benchmark run in progress.
 
-    If `pool` is set, its worker processes generate the load. `beside` is a background
-    installation, which is paused while a target is measured.
+    If `pool` is set, its worker processes generate the load. If `cluster` is set, the
+    targets run on its hosts. `beside` is a background installation, which is paused
+    while a target is measured.
     """
 
     def __init__(
@@ -396,6 +404,8 @@ class Campaign:
     ) -> None:
         self.beside = BackgroundInstall()
         self.pool: WorkerPool | None = None
+        self.cluster: Cluster | None = None
+        self._measuring: Path | None = None  # The folder of the unfinished measurement.
         self._scenario = scenario
         self._folder = folder
         self._manifest = manifest
@@ -421,13 +431,18 @@ class Campaign:
         if is_short and not self.beside.runs:
             kinds = {n: s.spec.kind == "validators" for n, s in self._targets.items()}
             self._cells = both_worlds_first(self._cells, kinds)
+        actors = self.pool.actors if self.pool is not None else None
         try:
-            if any(load.of_knee is not None for load in loads_of(self._scenario)):
+            async with actors.watched() if actors else nullcontext():
+                if any(load.of_knee is not None for load in loads_of(self._scenario)):
+                    await self._sweep_all()
+                for number, cell in enumerate(self._cells, 1):
+                    await self._do(cell, number)
+                    self.save()
                 await self._sweep_all()
-            for number, cell in enumerate(self._cells, 1):
-                await self._do(cell, number)
-                self.save()
-            await self._sweep_all()
+        except WorkerLost as lost:
+            self._note_loss(lost)
+            raise
         except asyncio.CancelledError:
             self._terminal.prefix = ""
             how = how_to_go_on(self._folder.path)
@@ -445,6 +460,31 @@ class Campaign:
         self._manifest["ended_at"] = time.time()
         self._manifest["spent_s"] = self._spent_s()
         write_json(self._folder.path / MANIFEST, self._manifest)
+
+    @asynccontextmanager
+    async def _measurement(self, folder: Path) -> AsyncIterator[None]:
+        """Accept the samples in `folder` only if all workers answer after the block."""
+        self._measuring = folder
+        yield
+        await self._check_workers()
+
+    async def _check_workers(self) -> None:
+        """Raise WorkerLost if a worker is lost. Call this before blaming a target."""
+        if self.pool is not None and self.pool.actors is not None:
+            await self.pool.actors.check()
+        self._measuring = None
+
+    def _note_loss(self, lost: WorkerLost) -> None:
+        """Record the loss of a worker, and set the unfinished measurement aside."""
+        if (folder := self._measuring) is not None:
+            _discard(folder)
+            self._manifest.setdefault("lost_workers", []).append(
+                {
+                    "target": folder.parent.name,
+                    "trial": folder.name,
+                    "reason": str(lost),
+                }
+            )
 
     def _spent_s(self) -> float:
         return self._spent_before_s + time.monotonic() - self._began_s
@@ -474,9 +514,10 @@ class Campaign:
         try:
             async with self._up(state) as running:
                 await self._sweep(state, running)
-        except StorageError:
+        except (StorageError, WorkerLost):
             raise
         except (BenchError, OSError) as error:
+            await self._check_workers()
             self._note_failure(state, str(error))
         knee = knee_of(settled_rates(state.probes))
         state.facts["knee_sessions_per_s"] = knee
@@ -507,7 +548,9 @@ class Campaign:
             self._terminal,
             pool=self.pool,
         )
-        state.probes.append(await run_probe(whole, rate, state.last_probe))
+        async with self._measurement(whole.folder):
+            probe = await run_probe(whole, rate, state.last_probe)
+        state.probes.append(probe)
         self._terminal.say(state.probes[-1].verdict)
 
     # The trials
@@ -526,10 +569,10 @@ class Campaign:
             self._say_pace(where, self._left_s() + again_s)
             try:
                 await self._trial(cell, state)
-            except StorageError:
-                # the run's folder is unwritable, so later trials would be lost too
-                raise
+            except (StorageError, WorkerLost):
+                raise  # Later trials would fail in the same way.
             except (BenchError, OSError) as error:
+                await self._check_workers()
                 self._note_failure(state, str(error))
                 if state.facts["missing"] is None:
                     continue
@@ -562,8 +605,9 @@ class Campaign:
                 facts,
                 pool=self.pool,
             )
-            with self.beside.frozen():
-                await run_trial(plan)
+            async with self._measurement(folder):
+                with self.beside.frozen():
+                    await run_trial(plan)
             seconds = time.monotonic() - began_s
             self._pace.took(cell.target, scenario.phases.load_s, seconds)
             result = analyse_trial(read_trial(folder), scenario, state.last_trial)
@@ -602,7 +646,11 @@ class Campaign:
         cuts_links = any(f.kind in LINK_FAULTS for f in self._scenario.faults)
         sites = self._scenario.sites
         spec = _spec_for(state.spec, faults) or state.spec
-        launcher = make_launcher(spec, log_folder, kinds, cuts_links, sites)
+        launcher = (
+            ClusterLauncher(self.cluster, spec, state.spec.name, log_folder, cuts_links)
+            if self.cluster is not None and not spec.is_remote
+            else make_launcher(spec, log_folder, kinds, cuts_links, sites)
+        )
         self._terminal("starting")
         began_s = time.monotonic()
         try:

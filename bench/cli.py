@@ -215,6 +215,7 @@ def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
         help="the dask.distributed scheduler to use, if the run had remote load "
         "generators",
     )
+    _cluster_argument(again)
     again.add_argument("--json", action="store_true", help="print the results as JSON")
     again.set_defaults(run=_by("compare", "reproduce"))
 
@@ -254,8 +255,19 @@ def _run_arguments(parser: argparse.ArgumentParser) -> None:
         help="generate load on the workers of this dask.distributed scheduler, such "
         "as tcp://HOST:8786",
     )
+    _cluster_argument(parser)
     _sites_argument(parser)
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
+
+
+def _cluster_argument(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--cluster",
+        default="",
+        metavar="ADDRESS",
+        help="run the targets and the load generators on the hosts of this "
+        "dask.distributed scheduler, such as tls://HOST:8786",
+    )
 
 
 def _sites_argument(parser: argparse.ArgumentParser) -> None:

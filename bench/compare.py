@@ -25,6 +25,9 @@ from chandlery.bench.campaign import (
 )
 from chandlery.bench.cli import DEFAULT_SCENARIO, Terminal
 from chandlery.bench.clients.chain import read_funders
+from chandlery.bench.cluster import placing
+from chandlery.bench.cluster.launch import open_cluster
+from chandlery.bench.cluster.preflight import ClusterPlan, preflight
 from chandlery.bench.errors import (
     BenchError,
     Exit,
@@ -34,6 +37,7 @@ from chandlery.bench.errors import (
     reading,
 )
 from chandlery.bench.live.server import shown_live
+from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.load.generator import calibrate
 from chandlery.bench.load.workers import (
     WorkerSettings,
@@ -93,7 +97,8 @@ STOPPED = 128  # Exit codes from 128 up mean that a signal stopped the run.
 def run(arguments: argparse.Namespace) -> int:
     """Start or resume a run, and print its report."""
     terminal = Terminal()
-    crew = worker_settings(arguments.generators, arguments.workers)
+    cluster = getattr(arguments, "cluster", "")
+    crew = worker_settings(arguments.generators, arguments.workers, cluster)
     if getattr(arguments, "resume", None) is not None:
         _check_is_same(arguments)
         going_on = resume(arguments.resume, terminal, crew)
@@ -110,7 +115,7 @@ def run(arguments: argparse.Namespace) -> int:
     )
     targets = chosen(scenario)
     specs = parse_targets(targets)
-    if scenario.sites:
+    if scenario.sites and not cluster:
         _check_generators(crew, len(scenario.sites))
         for line in standing(scenario.sites, specs):
             terminal.say(line)
@@ -137,9 +142,22 @@ def run(arguments: argparse.Namespace) -> int:
         # recognised by its --resume option.
         is_live=hasattr(arguments, "resume"),
     )
+    request = with_cluster(request, terminal)
     folder = new_folder(request)
     work = run_all(request, terminal, folder)
     return measure_and_report(work, folder.path, arguments.json)
+
+
+def with_cluster(request: "Request", terminal: Terminal) -> "Request":
+    """Check the cluster, if the run has one, and add its plan to the request."""
+    scenario, crew = request.scenario, request.crew
+    if crew is None or not crew.is_cluster:
+        if scenario.hosts or any(fault.whole_host for fault in scenario.faults):
+            raise BenchError("the scenario's [[host]] and whole_host need --cluster")
+        return request
+    specs = parse_targets(tuple(request.targets))
+    plan = run_loop(preflight(crew, scenario, specs, terminal))
+    return dataclasses.replace(request, cluster=plan)
 
 
 def _check_generators(crew: WorkerSettings | None, places: int) -> None:
@@ -161,8 +179,9 @@ def _check_generators(crew: WorkerSettings | None, places: int) -> None:
 
 
 def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool) -> int:
-    """Execute a benchmark run and report its results. If the run is interrupted or the
-    disk is full, report the partial results and print the command that resumes it.
+    """Execute a benchmark run and report its results. If the run is interrupted, the
+    disk is full or a worker is lost, report the partial results and print the command
+    that resumes it.
     """
     why, stopped = "", 0
     try:
@@ -173,6 +192,8 @@ def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool)
         why, stopped = "stopped by a signal", int(told.code or 0)
     except StorageError as full:
         why, stopped = f"{full}; make room there", int(full.exit_code)
+    except WorkerLost as lost:
+        why, stopped = f"{lost}; start it again", int(lost.exit_code)
     if stopped and not (path / MANIFEST).is_file():
         print(f"\nchandlery: {why} before anything was measured", file=sys.stderr)
         return stopped
@@ -240,9 +261,10 @@ def reproduce(arguments: argparse.Namespace) -> int:
         str(manifest.get("accounts", "")),
         restored_settings(
             manifest.get("generators"),
-            None if not arguments.workers else WorkerSettings(None, arguments.workers),
+            worker_settings(None, arguments.workers, getattr(arguments, "cluster", "")),
         ),
     )
+    request = with_cluster(request, terminal)
     folder = new_folder(request)
     work = run_all(request, terminal, folder)
     code = measure_and_report(work, folder.path, arguments.json)
@@ -271,6 +293,8 @@ class Request:
     beside: int = 0
     is_live: bool = False
     """Whether to serve a web page that shows the run's progress."""
+    cluster: ClusterPlan | None = None
+    """The hosts on which the targets run, as `with_cluster` plans them."""
 
 
 def new_folder(request: Request) -> RunFolder:
@@ -302,7 +326,7 @@ async def run_all(
         manifest["calibration"] = asdict(await calibrate(request.scenario.client))
         campaign = Campaign(request.scenario, specs, folder, manifest, terminal)
         campaign.beside = BackgroundInstall(request.beside)
-        await _complete(campaign, request.crew, manifest)
+        await _complete(campaign, request.crew, manifest, request.cluster)
     return folder
 
 
@@ -316,20 +340,33 @@ async def resume(
     specs = specs_of(path, Fields(manifest, MANIFEST))
     specs = with_accounts(specs, manifest.get("accounts", ""))
     settings = restored_settings(manifest.get("generators"), crew)
+    plan = None
+    if settings is not None and settings.is_cluster:
+        plan = await preflight(settings, scenario, specs, terminal)
+        plan.check_is_same(manifest["cluster"])
     terminal.say("reading what was measured")
     campaign = Campaign(scenario, specs, folder, manifest, terminal)
     async with shown_live(folder.path, terminal):
-        await _complete(campaign, settings, manifest)
+        await _complete(campaign, settings, manifest, plan)
     return folder
 
 
 async def _complete(
-    campaign: Campaign, settings: WorkerSettings | None, manifest: dict[str, Any]
+    campaign: Campaign,
+    settings: WorkerSettings | None,
+    manifest: dict[str, Any],
+    plan: ClusterPlan | None,
 ) -> None:
     """Run the remaining trials, with a pool of load generators if one is configured."""
     async with AsyncExitStack() as stack:
         if settings is not None:
-            pool = await stack.enter_async_context(open_pool(settings))
+            if plan is None:
+                pool = await stack.enter_async_context(open_pool(settings))
+            else:
+                opening = open_cluster(plan, settings.count)
+                campaign.cluster = await stack.enter_async_context(opening)
+                pool = campaign.cluster.pool
+                manifest.setdefault("cluster", plan.recorded())
             manifest["generators"] = settings.recorded(len(pool))
             campaign.pool = pool
         campaign.save()
@@ -456,7 +493,8 @@ def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[
         with problems.collected("targets"):
             specs.append(parse_target(text))
     is_whole = not problems.lines
-    return problems.lines + _fault_problems(scenario, specs, where, is_whole).lines
+    faults = _fault_problems(scenario, specs, where, is_whole).lines
+    return [*problems.lines, *faults, *placing.errors_of(scenario.hosts or (), where)]
 
 
 def check_faults(scenario: Scenario, specs: Sequence[TargetSpec], where: str) -> None:

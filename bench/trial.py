@@ -114,6 +114,11 @@ class TrialPlan:
     is_probe: bool = False
     pool: WorkerPool | None = None
 
+    @property
+    def has_lost_a_worker(self) -> bool:
+        """Whether a Dask worker is lost, so that the trial will be discarded."""
+        return self.pool is not None and self.pool.has_lost_a_worker
+
 
 async def run_trial(plan: TrialPlan) -> None:
     """Create the customers, run the load and the faults, and read back the stored
@@ -124,7 +129,8 @@ async def run_trial(plan: TrialPlan) -> None:
         try:
             await _measure(plan, session)
         except asyncio.CancelledError:
-            if not plan.is_probe and (plan.folder / STARTED).exists():
+            is_kept = not plan.is_probe and not plan.has_lost_a_worker
+            if is_kept and (plan.folder / STARTED).exists():
                 await _last_look(session)
             raise
 
@@ -235,7 +241,8 @@ async def _under_load(
         except asyncio.CancelledError:
             with suppress(BenchError, TimeoutError):
                 async with asyncio.timeout(CLEANUP_TIMEOUT_S):
-                    await faults.mend()
+                    if not plan.has_lost_a_worker:
+                        await faults.mend()
             raise
         finally:
             for watcher in watchers:
@@ -469,9 +476,14 @@ class FaultSchedule:
                 reason += " that still runs" * bool(self._dead)
             self._event("not_run", "", fault, reason=reason)
             return
+        cluster = self._session.running.equipment.cluster
+        if fault.whole_host and cluster is not None:
+            host_of = cluster.host_of
+            others = (n for n in host_of if host_of[n] == host_of[name] and n != name)
+            name = "+".join([name, *others])
         self._event("asked", name, fault, role=role)
         try:
-            if fault.site:
+            if fault.site or "+" in name:
                 await self._hold(self._control, name, fault, at_s)
             elif fault.kind == "kill":
                 await self._kill(self._control, name, fault)
@@ -505,7 +517,7 @@ class FaultSchedule:
         else:
             await self._clock.sleep_until(int((at_s + fault.duration_s) * NS_PER_S))
         await injector.undo()
-        if fault.kind in ENDS_PROCESSES or (fault.site and fault.kind == "kill"):
+        if fault.kind in ENDS_PROCESSES or fault.kind == "kill":
             try:
                 await injector.running()
             except BenchError:

@@ -31,6 +31,7 @@ DEBIAN = {
     "ip": "iproute2",
     "logrotate": "logrotate",
     "nft": "nftables",
+    "openssl": "openssl",
     "systemd-analyze": "systemd",
 }
 NPM = {

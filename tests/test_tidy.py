@@ -62,6 +62,7 @@ BENCH_ROOMS = {
     "faults": 6,
     "live": 7,
     "targets": 7,
+    "cluster": 8,
     "session": 8,
     "browser": 9,
     "trial": 9,

@@ -18,7 +18,7 @@ SYSTEM = (
     *_below("tests", "clients/ secrets/ tools/"),
     *_below("tests", "test_documents.py test_installation.py"),
     *_below("tests/bench", "faults/ live/ story/test_page.py story/test_story.py"),
-    *_below("tests/bench", "story/test_recording.py"),
+    *_below("tests/bench", "story/test_recording.py cluster/test_machines.py"),
     *_below("tests/bench", "clients/test_conformance.py load/test_workers.py"),
     *_below("tests/bench", "report/test_drawings.py test_campaign.py test_trial.py"),
     *_below("tests/bench", "test_known_truth.py test_spof.py test_sustained.py"),

@@ -228,6 +228,8 @@ class ComponentCost:
     rss_bytes: int
     cpu_ms_per_order: float | None
     written_bytes_per_order: float | None
+    sent_bytes_per_order: float | None = None
+    """The TCP payload sent to other hosts, which is measured only on a cluster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,6 +284,9 @@ def baseline_cost(raw: RawTrial) -> Cost | None:
             rss_bytes[name],
             usage.cpu_per_order(orders, 1000) if orders else None,
             usage.written_bytes / orders if orders else None,
+            usage.sent_bytes / orders
+            if orders and usage.sent_bytes is not None
+            else None,
         )
         for name, usage in used(first, last).items()
     )

@@ -37,6 +37,7 @@ from chandlery.bench.results.folder import Audit, OrderFact, Outcome, Witness
 from chandlery.bench.workload.scenario import WRITES, Session, sealed_address
 from chandlery.common.dns import TIMEOUT_S, resolve
 from chandlery.common.documents import Unreadable, read_json
+from chandlery.common.processes.placement import ACCESS_HEADER
 
 PROVISION_PAGE = 1_000  # Number of accounts to create or sign in with one request.
 RENEWED_AFTER_S = 6 * 3600.0
@@ -246,7 +247,8 @@ class CentralAdapter:
         asks_first: bool = False,
     ) -> None:
         urls = [endpoint.url for endpoint in descriptor.endpoints]
-        self._http = HttpClient(urls, client)
+        self._admin = _read_admin(folder)
+        self._http = HttpClient(urls, client, self._admin["headers"])
         self._entrances = urls if asks_first else []
         roles = {part.name: part.role for part in descriptor.components}
         self._balancers = {
@@ -255,7 +257,6 @@ class CentralAdapter:
             if roles.get(endpoint.component) == "balancer"
         }
         self._failover = Failover()
-        self._admin = _read_admin(folder)
         self._shoppers = SignedIn(self._provision)
         self._customers: dict[str, int] = {}
         self._designs: list[Design] = []
@@ -548,10 +549,12 @@ def _read_admin(folder: Path) -> dict[str, Any]:
     path = folder / "admin.json"
     try:
         data = read_json(path)
+        key = data.get("access_key")
         return {
             "token": str(data["token"]),
             "urls": list(data["urls"]),
             "dns": data.get("dns"),
+            "headers": {ACCESS_HEADER: str(key)} if key else {},
         }
     except Unreadable as error:
         raise BenchError(str(error)) from None

@@ -24,7 +24,7 @@ from chandlery.bench.results.folder import usable_cores
 from chandlery.common.documents import Unreadable, read_json
 from chandlery.common.processes import children as errors
 from chandlery.common.processes import control
-from chandlery.common.processes.control import ComponentState
+from chandlery.common.processes.control import ComponentState, component_state
 
 __all__ = ["ComponentState", "Control", "ControlError"]
 
@@ -90,14 +90,17 @@ async def sample(
     Each function in `counters` returns an extra count per component, which is added to
     the sample under its keyword. Raises ControlError.
     """
-    components = [asdict(state) for state in await control.components()]
+    answer = await control.request("list", sampled=True)
+    rows = answer.get("components", [])
+    components = [row | asdict(component_state(row)) for row in rows]
     for counter, read in counters.items():
         counted = read()
         for component in components:
             component[counter] = counted.get(component["name"])
     return {
         "components": components,
-        "machine": machine_use(),
+        # The control socket of a target on a cluster reports the CPU use of its hosts.
+        "machine": answer.get("machine") or machine_use(),
         "at_ns": monotonic_ns(),
     }
 

@@ -507,11 +507,18 @@ class ConnectionLimit:
 
 class HttpClient:
     """An HTTP client that uses the endpoints of one target in rotation. `client`
-    selects the HTTP library: "aiohttp" or "httptools".
+    selects the HTTP library: "aiohttp" or "httptools". `headers` are sent with every
+    request.
     """
 
-    def __init__(self, urls: list[str], client: str = "aiohttp") -> None:
+    def __init__(
+        self,
+        urls: list[str],
+        client: str = "aiohttp",
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
         self._urls = cycle(urls)
+        self._headers = dict(headers or {})
         self._client = client
         self._transport: Transport | None = None
         self._limit = ConnectionLimit()
@@ -539,7 +546,7 @@ class HttpClient:
         assert transport is not None, "open() comes first"
         url = path if path.startswith("http") else next(self._urls) + path
         data = None if body is None else orjson.dumps(body)
-        all_headers = dict(headers or {})
+        all_headers = {**self._headers, **(headers or {})}
         if data is not None:
             all_headers["Content-Type"] = "application/json"
         await self._limit.acquire(is_write)

@@ -19,7 +19,7 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from chandlery.bench.clients.control import Control, ControlError
 from chandlery.bench.errors import BenchError, Exit
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
 PROCESS_FAULTS = ("kill", "crash", "pause")
 LINK_FAULTS = ("partition", "split", "one-way", "loss", "delay")
+PACKET_FAULTS = ("partition", "one-way", "loss")
 DISK_FULL = "disk-full"
 FSYNC_ERROR = "fsync-error"
 CLOCK_OFFSET = "clock-offset"
@@ -192,12 +193,27 @@ class Places:
     """The active site faults, as pairs of fault kind and site name."""
 
 
+class ClusterFaults(Protocol):
+    """Injects network faults into components on other hosts. `components` holds their
+    names joined by "+", and `fault` is a number that identifies the fault.
+    """
+
+    host_of: Mapping[str, str]
+
+    async def drop(self, kind: str, components: str, fault: int) -> None:
+        """Start dropping packets. Raises BenchError if a host does not allow it."""
+
+    async def heal(self, components: str, fault: int) -> None:
+        """Stop dropping packets."""
+
+
 @dataclass(slots=True)
 class Equipment:
     """The fault-injection tools that were set up before the target started.
 
     Network faults need `cgroups` (kernel packet filters) or `relays` (TCP proxies).
-    `places` is set if the target spans several geographic sites.
+    `places` is set if the target spans several geographic sites, and `cluster` is set
+    if its components run on other hosts.
     """
 
     relays: Relays | None = None
@@ -205,6 +221,7 @@ class Equipment:
     clocks: Clocks | None = None
     cgroups: Cgroups | None = None
     places: Places | None = None
+    cluster: ClusterFaults | None = None
 
 
 class FaultInjector:
@@ -233,6 +250,10 @@ class FaultInjector:
         equipment = self._equipment
         if kind in PROCESS_FAULTS:
             return "supervisor"
+        if equipment.cluster is not None:
+            if kind not in PACKET_FAULTS:
+                raise NotRun(f"'{kind}' cannot be injected on a cluster")
+            return Cgroups.method
         if kind == DISK_FULL:
             if equipment.disks:
                 return "small disk"
@@ -314,6 +335,8 @@ class FaultInjector:
         elif kind == CLOCK_OFFSET:
             assert self._equipment.clocks is not None
             self._equipment.clocks.set_right()
+        elif self._equipment.cluster is not None:
+            await self._equipment.cluster.heal(component, id(self))
         else:
             for links in (self._equipment.cgroups, self._equipment.relays):
                 if links is not None:
@@ -339,9 +362,14 @@ class FaultInjector:
             assert equipment.clocks is not None
             whose = family_of(await self._pids(component))
             equipment.clocks.set_wrong(whose, CLOCK_OFFSET_S)
+        elif equipment.cluster is not None:
+            await equipment.cluster.drop(kind, component, id(self))
         elif method == "kernel":
             assert equipment.cgroups is not None
-            self._filter(equipment.cgroups, kind, component)
+            if kind == "split":
+                self._split(equipment.cgroups, set(component.split("+")))
+            else:
+                drop_packets(equipment.cgroups, kind, component)
         else:
             assert equipment.relays is not None
             _worsen(equipment.relays, kind, component, None)
@@ -361,17 +389,6 @@ class FaultInjector:
             if state.name == component and state.state == "dead":
                 with suppress(ControlError):
                     await self._control.restart(component)
-
-    def _filter(self, cgroups: Cgroups, kind: str, component: str) -> None:
-        match kind:
-            case "partition":
-                cgroups.isolate(component)
-            case "split":
-                self._split(cgroups, set(component.split("+")))
-            case "one-way":
-                cgroups.isolate(component, [PacketDirection.OUT])
-            case _:
-                cgroups.lose(component, LOSS_SHARE)
 
     def _split(self, cgroups: Cgroups, side: set[str]) -> None:
         """Cut all links between the components in `side` and the other components.
@@ -400,6 +417,17 @@ class FaultInjector:
                 f"not every component runs again {RUNNING_TIMEOUT_S:g} s after the "
                 "fault was ended; see the logs in the run's folder"
             ) from None
+
+
+def drop_packets(cgroups: Cgroups, kind: str, component: str) -> None:
+    """Inject one of the PACKET_FAULTS into a component on this machine."""
+    match kind:
+        case "partition":
+            cgroups.isolate(component)
+        case "one-way":
+            cgroups.isolate(component, [PacketDirection.OUT])
+        case _:
+            cgroups.lose(component, LOSS_SHARE)
 
 
 def _method_of(places: Places, kind: str) -> str:

@@ -13,7 +13,7 @@ their raw samples are merged at the end. If a generator is lost, the trial fails
 
 Each generator is a dask actor that lives in one worker process for the whole run. A
 worker gets only one generator, because several would share an interpreter.
-dask.distributed is an optional dependency that only this module imports.
+A generator stops its load by itself if the benchmark is killed (see actors.py).
 
 A `LoadWorker` runs its shard in an event loop on a separate thread, so that dask's
 heartbeats and transfers do not block the load. Any remaining interference is measured
@@ -36,9 +36,11 @@ import time
 from collections.abc import (
     AsyncIterator,
     Awaitable,
+    Callable,
     Coroutine,
     Iterable,
     Iterator,
+    Mapping,
     Sequence,
 )
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
@@ -47,12 +49,13 @@ from importlib.metadata import version
 from multiprocessing import resource_tracker
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 from chandlery.bench.clients.chain import GATEWAY
 from chandlery.bench.clients.factory import make_adapter
 from chandlery.bench.clients.interface import Adapter, Progress
 from chandlery.bench.errors import BenchError
+from chandlery.bench.load.actors import Actor, Actors, connected, import_distributed
 from chandlery.bench.load.generator import (
     Clock,
     Counts,
@@ -66,6 +69,7 @@ from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.folder import (
     ELSEWHERE,
     HISTORY,
+    IN_CLUSTER,
     LAG,
     NS_PER_MS,
     NS_PER_S,
@@ -84,7 +88,6 @@ from chandlery.bench.workload.scenario import (
     schedule,
     shard_of,
 )
-from chandlery.common.installed import how_to_get_extras
 
 CLIENT_FILES = ("admin.json", "accounts.json", "shop.json", GATEWAY)
 PIECE_BYTES = 4 << 20
@@ -150,7 +153,7 @@ def client_files(folder: Path) -> dict[str, bytes]:
     }
 
 
-class LoadWorker:
+class LoadWorker(Actor):
     """One load generator of a pool. Each trial calls `prepare`, `run`, `read` and
     `finish`, in that order.
     """
@@ -163,6 +166,7 @@ class LoadWorker:
         self._adapter: Adapter | None = None
         self._generator: Generator | None = None
         self._load_task: asyncio.Task[Any] | None = None
+        self._is_closed = False
 
     async def hello(self) -> Hello:
         """Return this worker's versions and hardware."""
@@ -170,10 +174,6 @@ class LoadWorker:
         return Hello(
             version("chandlery"), platform.python_version(), cpu_model(), cores
         )
-
-    async def now(self) -> tuple[int, int]:
-        """Return this machine's monotonic and wall clock times in nanoseconds."""
-        return time.monotonic_ns(), time.time_ns()
 
     async def prepare(self, assignment: Assignment) -> Prepared:
         """Connect to the target, and create this generator's customers."""
@@ -215,6 +215,9 @@ class LoadWorker:
 
     async def close(self) -> None:
         """Release everything; the worker cannot be used afterwards."""
+        if self._is_closed:
+            return
+        self._is_closed = True
         with suppress(BenchError):
             await self.finish()
         self._loop.call_soon_threadsafe(self._loop.stop)
@@ -308,7 +311,6 @@ class LoadWorker:
 
 GENERATORS_MAX = 256
 HERE = "processes of this machine"
-CONNECT_TIMEOUT_S = 30
 ANSWER_TIMEOUT_S = 30.0
 PREPARE_TIMEOUT_S = 600.0
 # Seconds allowed for sending the start time to every load generator.
@@ -329,29 +331,35 @@ class WorkerSettings:
 
     Without an `address`, `count` local processes are started. With the `address` of a
     dask.distributed scheduler, `count` of its workers are used, or all if `count` is
-    None.
+    None. With `is_cluster`, the targets run on that scheduler's workers too.
     """
 
     count: int | None
     address: str = ""
+    is_cluster: bool = False
 
     def recorded(self, count: int) -> dict[str, Any]:
         """Return the number and kind of load generators, for the run's manifest. The
         scheduler's address is left out, because it may have changed when the run is
         resumed.
         """
-        return {"count": count, "where": ELSEWHERE if self.address else HERE}
+        remote = IN_CLUSTER if self.is_cluster else ELSEWHERE
+        return {"count": count, "where": remote if self.address else HERE}
 
 
-def worker_settings(count: int | None, address: str) -> WorkerSettings | None:
+def worker_settings(
+    count: int | None, address: str, cluster: str = ""
+) -> WorkerSettings | None:
     """Return the worker settings for the command-line options, or None to generate the
     load in this process.
     """
-    if count is None and not address:
+    if address and cluster:
+        raise BenchError("--cluster also runs the load generators: leave out --workers")
+    if count is None and not address and not cluster:
         return None
     if count is not None and not 1 <= count <= GENERATORS_MAX:
         raise BenchError(f"--generators: from 1 to {GENERATORS_MAX}, not {count}")
-    return WorkerSettings(count, address)
+    return WorkerSettings(count, address or cluster, bool(cluster))
 
 
 def restored_settings(
@@ -365,7 +373,7 @@ def restored_settings(
         if settings is not None:
             raise BenchError(
                 "this run was begun with the load of the bench's own process: resume "
-                "without --generators and --workers"
+                "without --generators, --workers and --cluster"
             )
         return None
     count, address = (
@@ -376,23 +384,42 @@ def restored_settings(
         raise BenchError(
             f"this run was begun with {count} generators, not {settings.count}"
         )
+    was_cluster = recorded["where"] == IN_CLUSTER
+    if was_cluster != (settings is not None and settings.is_cluster):
+        raise BenchError(
+            "this run used a cluster; name its scheduler with --cluster ADDRESS"
+            if was_cluster
+            else "this run did not use --cluster: leave it out, or begin a new run"
+        )
     if recorded["where"] == ELSEWHERE and not address:
         raise BenchError(
             f"this run had {count} generators on {ELSEWHERE}; say where it is now "
             "with --workers tcp://HOST:PORT"
         )
-    return WorkerSettings(count, address if recorded["where"] == ELSEWHERE else "")
+    return WorkerSettings(
+        count, "" if recorded["where"] == HERE else address, was_cluster
+    )
 
 
 class WorkerPool:
-    """The load generator processes of a run, which all of its trials reuse."""
+    """The load generator processes of a run, which all of its trials reuse.
+    `actors` is the connection to their scheduler.
+    """
 
-    def __init__(self, members: Sequence[LoadWorker]) -> None:
+    def __init__(
+        self, members: Sequence[LoadWorker], actors: Actors | None = None
+    ) -> None:
+        self.actors = actors
         self.members = list(members)
         self.hellos: list[Hello] = []
 
     def __len__(self) -> int:
         return len(self.members)
+
+    @property
+    def has_lost_a_worker(self) -> bool:
+        """Whether a worker is known to be lost, including one that runs components."""
+        return self.actors is not None and self.actors.loss is not None
 
     async def greet(self, own_version: str) -> None:
         """Collect each load generator's versions and hardware. Raises BenchError if a
@@ -447,7 +474,7 @@ class PoolLoad:
         accounts = [one.accounts for one in prepared]
         self._adapter.adopt({name: n for own in accounts for name, n in own.items()})
         members = enumerate(self._pool.members, 1)
-        self._offsets = [await _offset(member, number) for number, member in members]
+        self._offsets = [await _soon(measure_offset(m.now), n) for n, m in members]
         return added_up(prepared)
 
     async def run(
@@ -672,12 +699,12 @@ def offset_of(pings: Sequence[Ping]) -> Offset:
     )
 
 
-async def _offset(member: LoadWorker, number: int) -> Offset:
-    """Measure the clock offset of one load generator."""
+async def measure_offset(now: Callable[[], Awaitable[tuple[int, int]]]) -> Offset:
+    """Measure another machine's clock offset, given the `now` method of an actor."""
     pings = []
     for _ in range(PINGS):
         asked_ns = time.monotonic_ns()
-        theirs = await _soon(member.now(), number)
+        theirs = await now()
         # Read the wall clock first. The monotonic reading below ends the round trip, so
         # any pause between the two readings counts towards the error bound.
         wall_ns = time.time_ns()
@@ -744,17 +771,13 @@ def merge_lags(folders: Sequence[Path], out: LineWriter) -> None:
 @asynccontextmanager
 async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
     """Start a pool of load generators, and shut it down on exit."""
-    distributed, count = _distributed(), settings.count
     if settings.address:
-        async with (
-            _client(distributed, settings.address, False) as client,
-            _pool(client, count) as pool,
-        ):
-            yield pool
+        async with connected(settings.address) as actors:
+            yield await _on_first_workers(actors, settings.count)
         return
     with tempfile.TemporaryDirectory(prefix="chandlery-load-") as scratch:
-        cluster = distributed.LocalCluster(
-            n_workers=count,
+        cluster = import_distributed().LocalCluster(
+            n_workers=settings.count,
             threads_per_worker=1,
             processes=True,
             host="127.0.0.1",
@@ -769,95 +792,24 @@ async def open_pool(settings: WorkerSettings) -> AsyncIterator[WorkerPool]:
         async with AsyncExitStack() as stack:
             with _ctrl_c_is_ours():
                 await stack.enter_async_context(cluster)
-            async with (
-                _client(distributed, cluster.scheduler_address, True) as client,
-                _pool(client, count) as pool,
-            ):
-                yield pool
+            async with connected(cluster.scheduler_address, direct=True) as actors:
+                yield await _on_first_workers(actors, settings.count)
 
 
-@asynccontextmanager
-async def _client(distributed: Any, address: str, direct: bool) -> AsyncIterator[Any]:
-    """Connect to a scheduler. With `direct`, calls go straight to its workers."""
-    client = distributed.Client(
-        address,
-        asynchronous=True,
-        timeout=CONNECT_TIMEOUT_S,
-        direct_to_workers=direct,
-    )
-    try:
-        await client
-    except (OSError, TimeoutError, ValueError) as error:
-        raise BenchError(
-            f"no scheduler answers at {address} ({error}); start one with 'dask "
-            "scheduler' and, where load is to come from, 'dask worker ADDRESS'"
-        ) from None
-    try:
-        yield client
-    finally:
-        await client.close()
+async def _on_first_workers(actors: Actors, count: int | None) -> WorkerPool:
+    addresses = [*await actors.workers(count or 1)][: count or GENERATORS_MAX]
+    names = {at: f"generator {number}" for number, at in enumerate(addresses, 1)}
+    return await start_pool(actors, names)
 
 
-@asynccontextmanager
-async def _pool(client: Any, count: int | None) -> AsyncIterator[WorkerPool]:
-    addresses = await _workers(client, count)
-    futures = [
-        client.submit(
-            LoadWorker,
-            actor=True,
-            pure=False,
-            workers=[address],
-            allow_other_workers=False,
-        )
-        for address in addresses
-    ]
-    try:
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            actors = [await future for future in futures]
-    except (TimeoutError, ImportError) as error:
-        raise BenchError(
-            f"a generator did not start ({error or 'no answer'}): chandlery[bench] "
-            f"{version('chandlery')} must be installed where the workers run"
-        ) from None
-    pool = WorkerPool([cast("LoadWorker", RemoteWorker(one)) for one in actors])
-    try:
-        await pool.greet(version("chandlery"))
-        yield pool
-    finally:
-        await pool.close()
-
-
-async def _workers(client: Any, count: int | None) -> list[str]:
-    """Wait for `count` workers and return their addresses in a fixed order."""
-    wanted = count or 1
-    try:
-        await client.wait_for_workers(wanted, timeout=CONNECT_TIMEOUT_S)
-    except (TimeoutError, OSError):
-        raise BenchError(
-            f"the scheduler has not got {wanted} worker(s) after {CONNECT_TIMEOUT_S} "
-            "s; start them with 'dask worker ADDRESS', or ask for fewer generators"
-        ) from None
-    info = await client.scheduler.identity(n_workers=-1)
-    addresses = sorted(info["workers"])
-    return addresses[: count or GENERATORS_MAX]
-
-
-class RemoteWorker:
-    """A proxy for a `LoadWorker` that runs in another process as a dask actor. If that
-    process is lost, the next awaited call raises ConnectionError.
+async def start_pool(actors: Actors, names: Mapping[str, str]) -> WorkerPool:
+    """Start a load generator on each worker. `names` maps the workers' addresses to
+    their names in messages. The generators are closed together with `actors`.
     """
-
-    def __init__(self, actor: Any) -> None:
-        self._actor = actor
-
-    def __getattr__(self, method: str) -> Any:
-        async def ask(*arguments: object) -> Any:
-            try:
-                return await getattr(self._actor, method)(*arguments)
-            except RuntimeError as error:
-                raise ConnectionError(str(error)) from None
-
-        return ask
+    starts = (actors.start(LoadWorker, at, name) for at, name in names.items())
+    pool = WorkerPool(await asyncio.gather(*starts), actors)
+    await pool.greet(version("chandlery"))
+    return pool
 
 
 @contextmanager
@@ -883,14 +835,3 @@ def _ctrl_c_is_ours() -> Iterator[None]:
         signal.signal(signal.SIGINT, before)
         if told:
             signal.raise_signal(signal.SIGINT)
-
-
-def _distributed() -> Any:
-    try:
-        import distributed
-    except ImportError:
-        raise BenchError(
-            "load from several processes or machines needs dask.distributed: "
-            + how_to_get_extras("bench-dask")
-        ) from None
-    return distributed

@@ -150,7 +150,12 @@ def problems_of(result: RunResult) -> list[str]:
     """Return one line for each problem that makes the benchmark run failed or
     incomplete.
     """
-    lines = []
+    lines = [
+        f"{lost['target']}, {lost['trial']} is INVALID and is not counted: the "
+        f"benchmark {lost['reason']}."
+        for lost in result.manifest.get("lost_workers", ())
+        if not result.is_valid
+    ]
     for target in () if result.is_abridged else result.targets:
         if target.missing is not None:
             state = "was abandoned" if target.trials else "was not measured"

@@ -17,13 +17,14 @@ from chandlery.bench.analysis.run import (
     values_of,
 )
 from chandlery.bench.analysis.statistics import LatencySummary
-from chandlery.bench.analysis.trial import OperationResult, TrialResult
+from chandlery.bench.analysis.trial import ComponentCost, OperationResult, TrialResult
 from chandlery.bench.document import quantile_name
 from chandlery.bench.report.answer import answer
 from chandlery.bench.report.headline import latency_limits
 from chandlery.bench.report.limits import executors
 from chandlery.bench.report.ratios import Pair, pairs
 
+OF_CLUSTER = ("cluster", "lost_workers")
 OF_TRIAL = ("trial", "load", "repetition", "seed", "valid")
 
 
@@ -41,6 +42,7 @@ def figures_of(result: RunResult) -> dict[str, Any]:
         "targets": [_target(result, target) for target in result.targets],
         "answer": _answer(result),
         "ratios": [_ratio(pair) for pair in pairs(result)],
+        **{key: result.manifest[key] for key in OF_CLUSTER if key in result.manifest},
     }
 
 
@@ -201,9 +203,15 @@ def _cost(trial: TrialResult) -> dict[str, Any] | None:
         **_some(cost, "orders seconds cpu_ms_per_order written_bytes_per_order"),
         "components": {
             component.name: _some(component, "cpu_s written_bytes rss_bytes")
+            | _traffic(component)
             for component in cost.components
         },
     }
+
+
+def _traffic(component: ComponentCost) -> dict[str, float]:
+    sent = component.sent_bytes_per_order
+    return {} if sent is None else {"sent_bytes_per_order": sent}
 
 
 def _blocks(trial: TrialResult) -> dict[str, Any] | None:

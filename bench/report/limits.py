@@ -15,6 +15,7 @@ from chandlery.bench.analysis.statistics import (
 )
 from chandlery.bench.analysis.trial import Busy, TrialResult
 from chandlery.bench.document import listed, milliseconds, number, percent, plural
+from chandlery.bench.report.hosts import cluster_caveats, cluster_of
 from chandlery.bench.report.ratios import pairs
 from chandlery.bench.report.trust import weakness
 from chandlery.bench.results.descriptor import CHECKED_EVERY_S, DETECTION
@@ -51,7 +52,10 @@ def _serious(result: RunResult) -> Iterator[str]:
         yield f"The machine was busy while {listed(busy)} ran, which adds latency."
     if slow := [t.name for t in result.measured if PY_EVM in executors(t)]:
         yield f"{listed(slow)} ran on py-evm, which is several times slower."
-    yield _machines(result)
+    if (cluster := cluster_of(result)) is not None:
+        yield from cluster_caveats(result, cluster)
+    else:
+        yield _machines(result)
     if caveat := size_caveat(result):
         yield caveat
     experiments = experiments_of(result)

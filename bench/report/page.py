@@ -53,6 +53,7 @@ from chandlery.bench.report.charts import (
 )
 from chandlery.bench.report.figures import medians_of
 from chandlery.bench.report.headline import headline_table
+from chandlery.bench.report.hosts import cluster_of, hardware
 from chandlery.bench.report.limits import main_limits
 from chandlery.bench.report.sections import place_lines, sections_of
 from chandlery.bench.results.descriptor import drawing_of
@@ -106,12 +107,12 @@ def machine_of(manifest: Mapping[str, Any]) -> str:
 
 
 def _conditions(result: RunResult) -> str:
-    manifest = result.manifest
+    manifest, cluster = result.manifest, cluster_of(result)
     return " · ".join(
         [
             f"Scenario {result.scenario.name}",
             release_of(manifest),
-            machine_of(manifest),
+            hardware(cluster) if cluster else machine_of(manifest),
             manifest["machine"]["kernel"],
             time.strftime("%Y-%m-%d", time.gmtime(manifest["started_at"])),
             f"seed {manifest['seed']}",

@@ -47,6 +47,7 @@ from chandlery.bench.report.headline import (
     median_cell,
     outage_cell,
 )
+from chandlery.bench.report.hosts import hosts_section
 from chandlery.bench.report.limits import (
     calibration_sentence,
     limits_of,
@@ -86,6 +87,7 @@ def sections_of(result: RunResult, shared: Collection[str] = ()) -> list[Section
     further = [line for line in further if line not in shared]
     return [
         places_section(result),
+        hosts_section(result),
         _sweep(result),
         _medians(result),
         _faults(result),
@@ -488,6 +490,11 @@ def _rejected(result: RunResult) -> Table:
             again = repetition_of(target, trial)
             then = "no" if again is None else f"as trial {again.number}"
             rows.append([target.name, str(trial.number), trial.load_name, why, then])
+    resumed = "yes" if result.manifest.get("resumed") else "no"
+    rows += [
+        [lost["target"], lost["trial"], NOT_AVAILABLE, lost["reason"], resumed]
+        for lost in result.manifest.get("lost_workers", ())
+    ]
     return Table(("target", "trial", "load", "reason", "repeated"), rows)
 
 

@@ -7,6 +7,7 @@
     runs/ID/targets/NAME/knee-N/     raw samples of the load sweep's probes
     runs/ID/targets/NAME/trial-N/    raw samples: history, lag, components, events, ...
     runs/ID/targets/NAME/*.log       the output of the target's commands
+    runs/ID/targets/NAME/hosts/      the logs from each host, with --cluster
     runs/ID/figures.json             every figure of the report, for programs
     runs/ID/report.html              computed only from the files above
     runs/latest -> ID
@@ -94,6 +95,7 @@ STARTED = "started.json"
 WHOLE = "trial.json"  # written last, so its presence marks a complete trial
 # The manifest's description of load generators that ran on a dask cluster.
 ELSEWHERE = "workers of a scheduler"
+IN_CLUSTER = "hosts of the cluster"  # The same, if the targets ran on the cluster too.
 IDLE_CORES = "idle_cores"
 # The key under which a trial stores the CPU time of one catalogue read.
 SHELF_CPU_MS = "shelf_cpu_ms"

@@ -50,6 +50,9 @@ FAULT_KINDS = (
 )
 """The kinds of faults that a scenario may inject."""
 SITE_FAULTS = ("kill", "pause", *LINK_FAULTS)
+HOST_FAULTS = ("kill", "pause", "partition", "one-way", "loss")
+GENERATOR = "generator"  # The name of the load generator in `[[host]]` tables.
+FIRST_PORT = 7300
 NON_OVERLAPPING_FAULTS = ("delay", "clock-offset")
 # Faults that can be injected into validators, but not into the centralized shop.
 FAULTS_OF_VALIDATORS = ("delay", "disk-full")
@@ -84,7 +87,7 @@ TABLES = (
     *("primary", "targets", "client", "past_orders"),
     *("phases", "arrivals", "designs", "think"),
     *("retry", "session", "fault", "objective", "validity", "trials", "load", "knee"),
-    "site",
+    *("site", "host", "first_port"),
 )
 TEXT_BYTES_MAX = 1024 * 1024
 NAME_MAX = 60
@@ -279,11 +282,27 @@ class Fault:
     """The failure detection timeout to configure on the target for the extra trial that
     `trial` names. 0 keeps the target's default.
     """
+    whole_host: bool = False
+    """With `--cluster`: whether the fault also hits every other component on the host
+    of the component that `roles` selects.
+    """
 
     @property
     def last_s(self) -> float:
         """The latest time at which the fault may start."""
         return self.at_s + self.within_s
+
+
+@dataclass(frozen=True, slots=True)
+class HostChoice:
+    """What to run on one host, with `--cluster`. The rest is placed automatically."""
+
+    name: str
+    """The host's IPv4 address, or the `--name` of its only Dask worker. Required."""
+    holds: tuple[str, ...]
+    """Component names such as `db1`, roles such as `validator`, or `generator` for the
+    load generator. A role that several hosts hold is spread over them. Required.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -449,6 +468,8 @@ class Scenario:
     """Whether client sessions stop when the load ends, instead of finishing their
     remaining steps. The load sweep sets this.
     """
+    hosts: tuple[HostChoice, ...] = ()
+    first_port: int = FIRST_PORT
 
     @property
     def sweep_objective(self) -> Objective:
@@ -668,6 +689,10 @@ class GeneralSettings:
     """Number of orders that are placed before the load starts, to give the shop a
     history.
     """
+    first_port: Annotated[int, Within(1024, 65_000)] = FIRST_PORT
+    """With `--cluster`: the first TCP port that components listen on. Each component of
+    a target takes the next three ports.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -732,6 +757,7 @@ def _read(text: str, where: str) -> tuple[Scenario, Problems]:
         source=text,
         sites=sites,
         site_arrivals=arrivals[1],
+        hosts=each("host", lambda item: item.record(HostChoice)),
     )
     _check(scenario, where, problems, CONSTRAINTS)
     return scenario, problems
@@ -1003,6 +1029,8 @@ def _check_faults_run(scenario: Scenario) -> Iterator[str]:
         yield ": a [[load]] has with_fault = true, but there is no [[fault]] for it"
     for number, fault in enumerate(scenario.faults):
         place = f".fault[{number}]"
+        if fault.whole_host and (fault.site or fault.kind not in HOST_FAULTS):
+            yield f"{place}.whole_host: use {', '.join(HOST_FAULTS)}, without a site"
         if fault.site and fault.roles:
             yield f"{place}.roles: no effect, because the whole site is hit"
         if fault.kind == "crash" and fault.duration_s is not None:

@@ -182,7 +182,7 @@ class Control:
         two seconds old.
         """
         answer = await self.request("list", sampled=sampled)
-        return [_state(item) for item in answer.get("components", [])]
+        return [component_state(item) for item in answer.get("components", [])]
 
     async def kill(self, component: str, restart_after_s: float | None = None) -> None:
         """Send SIGKILL to the component's whole process tree.
@@ -326,7 +326,8 @@ def _is_served(path: Path) -> bool:
         return probe.connect_ex(os.fspath(path)) == 0
 
 
-def _state(item: dict[str, Any]) -> ComponentState:
+def component_state(item: dict[str, Any]) -> ComponentState:
+    """Convert one row of the response to `list`, filling in missing fields."""
     return ComponentState(
         name=str(item["name"]),
         role=str(item.get("role", "")),

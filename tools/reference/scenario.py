@@ -24,6 +24,7 @@ TABLES: dict[str, type] = {
     "[[load]]": scenario.Load,
     "[knee]": scenario.KneeSearch,
     "[[site]]": Site,
+    "[[host]]": scenario.HostChoice,
 }
 DESCRIPTOR_PARTS: dict[str, type] = {
     "endpoints": descriptor.Endpoint,

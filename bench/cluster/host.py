@@ -1,0 +1,288 @@
+"""The Dask actor that inspects one host, and runs a target's components on it.
+
+The components run under the same supervisor as on a single machine. The supervisor is
+a child of the Dask worker. If the worker is killed, Linux sends the supervisor SIGTERM,
+and it stops its components. Their data is kept in the worker's `--local-directory`.
+"""
+
+import asyncio
+import shutil
+import socket
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from chandlery.bench.clients.control import machine_use
+from chandlery.bench.cluster.traffic import SentBytes
+from chandlery.bench.errors import BenchError
+from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
+from chandlery.bench.faults.injector import drop_packets
+from chandlery.bench.load.actors import Actor, import_distributed
+from chandlery.bench.results.folder import machine_facts, package_versions
+from chandlery.bench.targets.launch import (
+    POLL_S,
+    START_TIMEOUT_S,
+    Child,
+    TargetError,
+    console_command,
+    short_folder,
+)
+from chandlery.common.documents import parse_json, write_file, write_json
+from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.ports import why_taken
+from chandlery.common.processes.children import ControlError
+from chandlery.common.processes.control import ask, socket_in
+from chandlery.common.processes.placement import SETTING, Placement
+from chandlery.common.processes.supervisor import sweep
+
+FOLDER = "{folder}"
+"""A placeholder for the target's folder in `Launch.words`."""
+LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is returned.
+CONNECT_TIMEOUT_S = 3.0
+ROUND_TRIPS = 9
+BACKLOG = 4096
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """The instructions for starting one host's share of a target.
+
+    `words` are the arguments of the `chandlery` command. `files` are first written into
+    the target's folder; None stands for a directory. The components are up once they
+    all run and the files in `results` exist.
+    """
+
+    words: Sequence[str]
+    placement: Placement
+    results: Sequence[str] = ()
+    files: Mapping[str, bytes | None] = field(default_factory=dict, repr=False)
+    has_cgroups: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """The result of connecting to another host's ports. `round_trip_ms` is the median
+    time of a TCP handshake, or None if no port could be reached.
+    """
+
+    round_trip_ms: float | None
+    closed: list[int]
+
+
+class HostAgent(Actor):
+    """Runs the components of one target at a time on a worker's host."""
+
+    def __init__(self) -> None:
+        self._root = Path(import_distributed().get_worker().local_directory).absolute()
+        self._held = ExitStack()  # The listening sockets, folders and cgroups in use.
+        self._changing = asyncio.Lock()
+        self._child: Child | None = None
+        self._folder = Path()
+        self._cgroups: Cgroups | None = None
+        self._filters: dict[int, Cgroups] = {}
+        self._traffic = SentBytes()
+
+    # Preflight
+
+    async def facts(self) -> dict[str, Any]:
+        """Return the host's hardware and package versions."""
+        mounts = psutil.disk_partitions(all=True)
+        above = [m for m in mounts if self._root.resolve().is_relative_to(m.mountpoint)]
+        return {
+            **await asyncio.to_thread(machine_facts, self._root),
+            "filesystem": max(reversed(above), key=lambda m: len(m.mountpoint)).fstype,
+            "packages": package_versions(),
+            "boot_id": BOOT_ID.read_text().strip(),
+            "no_partitions": no_cgroups(),
+        }
+
+    async def programs(self) -> dict[str, dict[str, str]]:
+        """Return the "version" or the "problem" of each server program."""
+        module = "chandlery.central_baseline.servers.binaries"
+        with tempfile.TemporaryDirectory(dir=self._root) as scratch:
+            child = Child([*PYTHON_MODULE, module], Path(scratch, "log"))
+            await child.start()
+            await child.wait(START_TIMEOUT_S)
+            found: dict[str, dict[str, str]] = parse_json(child.output_json(), module)
+        return found
+
+    async def listen(self, address: str, ports: Sequence[int]) -> dict[int, str]:
+        """Listen on these ports until `stop`. Return the errors by port."""
+        errors = {}
+        for port in ports:
+            try:
+                server = socket.create_server((address, port), backlog=BACKLOG)
+                self._held.enter_context(server)
+            except OSError as error:
+                errors[port] = why_taken(error)
+        return errors
+
+    async def routes(self, ports: Mapping[str, Sequence[int]]) -> dict[str, Route]:
+        """Call `routes_to` on this host."""
+        return await routes_to(ports)
+
+    # Running a target
+
+    async def start(self, launch: Launch) -> dict[str, bytes]:
+        """Start the components and wait until they run. Return the content of the
+        files in `launch.results`. Raises TargetError.
+        """
+        await self.stop()
+        async with self._changing:
+            home = self._prepare(launch)
+            words = [word.replace(FOLDER, str(home)) for word in launch.words]
+            environment = {SETTING: str(self._folder / "placement.json")}
+            log = self._folder / "up.log"
+            child = self._child = Child([*console_command(), *words], log, environment)
+            await child.start()
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while True:
+            states = await self._states()
+            is_written = all((home / name).exists() for name in launch.results)
+            if is_written and states == {"running"}:
+                return {name: (home / name).read_bytes() for name in launch.results}
+            has_failed = child.exit_code is not None
+            if has_failed or time.monotonic() > deadline:
+                how = "failed" if has_failed else f"took over {START_TIMEOUT_S:g} s"
+                raise TargetError(f"the start {how}; output: {child.last_words()}")
+            await asyncio.sleep(POLL_S)
+
+    def _prepare(self, launch: Launch) -> Path:
+        """Create the target's folder, files and cgroups, and return the folder."""
+        data = Path(tempfile.mkdtemp(prefix="chandlery-", dir=self._root))
+        # Unix sockets need short paths, so the data is reached through a short link.
+        short = short_folder("chandlery-host-")
+        for folder in (data, short):
+            folder.chmod(0o711)
+            self._held.callback(shutil.rmtree, folder, ignore_errors=True)
+        self._folder = short / "d"
+        self._folder.symlink_to(data)
+        write_json(self._folder / "placement.json", asdict(launch.placement))
+        self._home.mkdir()
+        for name, content in launch.files.items():
+            if content is None:
+                (self._home / name).mkdir(mode=0o700)
+            else:
+                write_file(self._home / name, content)
+        if launch.has_cgroups and no_cgroups() is None:
+            self._cgroups = self._held.enter_context(Cgroups.claim())
+        self._traffic = SentBytes()
+        return self._home
+
+    @property
+    def _home(self) -> Path:
+        return self._folder / "t"
+
+    async def _states(self) -> set[str]:
+        try:
+            answer = await ask(socket_in(self._home), "list", sampled=False)
+        except ControlError:
+            return set()  # The supervisor is not listening yet.
+        return {component["state"] for component in answer["components"]}
+
+    async def control(self, op: str, fields: dict[str, Any]) -> dict[str, Any]:
+        """Pass a request to the supervisor. Raises ControlError.
+
+        The response to `list` also gets the bytes that each component has sent, and the
+        CPU use of the whole machine.
+        """
+        answer = await ask(socket_in(self._home), op, START_TIMEOUT_S, **fields)
+        if op == "list" and fields.get("sampled", True):
+            pids = {row["name"]: row["pids"] for row in answer["components"]}
+            # Without sock_diag, the report shows the traffic as not measured.
+            with suppress(OSError):
+                sent = self._traffic.sample(pids)
+                for row in answer["components"]:
+                    row["sent_bytes"] = sent[row["name"]]
+        return answer
+
+    async def machine(self) -> dict[str, float]:
+        """Return the number of cores, and the CPU seconds used by all programs."""
+        return machine_use()
+
+    async def drop(self, kind: str, component: str, fault: int) -> None:
+        """Drop a component's packets until `heal` is called with the same `fault`."""
+        if self._cgroups is None:
+            raise BenchError(no_cgroups() or "the target was started without cgroups")
+        filters = self._filters.setdefault(fault, Cgroups(self._cgroups.folder))
+        drop_packets(filters, kind, component)
+
+    async def heal(self, fault: int) -> None:
+        """Remove the packet filters of one fault."""
+        if (filters := self._filters.pop(fault, None)) is not None:
+            filters.close()
+
+    async def stop(self) -> dict[str, str]:
+        """Stop the components and delete their data. Return their logs by file name."""
+        async with self._changing:
+            child, self._child, self._cgroups = self._child, None, None
+            try:
+                for fault in list(self._filters):
+                    await self.heal(fault)
+                if child is None:
+                    return {}
+                await child.stop()
+                # PostgreSQL can outlive a supervisor that had to be killed.
+                await asyncio.to_thread(sweep, self._home)
+                return await asyncio.to_thread(self._logs)
+            finally:
+                await asyncio.to_thread(self._held.close)
+
+    def _logs(self) -> dict[str, str]:
+        paths = {path.name: path for path in self._home.glob("logs/*.log")}
+        for path in self._home.glob("node*/logs/node.log"):
+            paths[f"{path.parent.parent.name}.log"] = path
+        paths["up.log"] = self._folder / "up.log"
+        return {
+            name: path.read_bytes()[-LOG_BYTES_MAX:].decode(errors="replace")
+            for name, path in paths.items()
+        }
+
+    async def close(self) -> None:
+        await self.stop()
+
+
+async def routes_to(ports: Mapping[str, Sequence[int]]) -> dict[str, Route]:
+    """Connect to the listed ports of each address, and measure the round-trip time."""
+    tried = {
+        address: asyncio.gather(*(_accepts(address, port) for port in own))
+        for address, own in ports.items()
+    }
+    await asyncio.gather(*tried.values())
+    found = {}
+    for address, own in ports.items():
+        results = dict(zip(own, tried[address].result(), strict=True))
+        took_ms = None
+        if reached := [port for port in own if results[port]]:
+            took_ms = await asyncio.to_thread(_round_trip_ms, address, reached[0])
+        found[address] = Route(took_ms, [port for port in own if not results[port]])
+    return found
+
+
+async def _accepts(address: str, port: int) -> bool:
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            _, writer = await asyncio.open_connection(address, port)
+    except OSError:
+        return False
+    writer.close()
+    return True
+
+
+def _round_trip_ms(address: str, port: int) -> float | None:
+    took_ms = []
+    for _ in range(ROUND_TRIPS):
+        # A handshake that fails here is a lost packet, which the median ignores.
+        with suppress(OSError), socket.socket() as probe:
+            probe.settimeout(CONNECT_TIMEOUT_S)
+            began = time.perf_counter()
+            probe.connect((address, port))
+            took_ms.append((time.perf_counter() - began) * 1000)
+    return sorted(took_ms)[len(took_ms) // 2] if took_ms else None

@@ -1,0 +1,367 @@
+"""Starts and stops a target whose components are spread over a cluster's hosts.
+
+    async with open_cluster(plan, count) as cluster:
+        launcher = ClusterLauncher(cluster, spec, spec.name, log_folder, False)
+        running = await launcher.start()
+
+Each host runs an ordinary supervisor for its own components. This module serves one
+local control socket that forwards requests to them, so metering and process faults work
+as they do on one machine. In a request, "db1+app2" names several components at once.
+
+Every start has new passwords. They reach the hosts through Dask, and are removed from
+the logs that come back.
+"""
+
+import asyncio
+import re
+import secrets
+import shutil
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import tomlkit
+
+from chandlery.bench.clients.http import HttpClient, RequestFailed
+from chandlery.bench.cluster.host import FOLDER, HostAgent, Launch
+from chandlery.bench.cluster.preflight import ClusterPlan
+from chandlery.bench.errors import BenchError
+from chandlery.bench.faults.injector import Equipment
+from chandlery.bench.load.actors import connected
+from chandlery.bench.load.workers import WorkerPool, start_pool
+from chandlery.bench.results.descriptor import (
+    Component,
+    Descriptor,
+    load_descriptor,
+    parse_descriptor,
+)
+from chandlery.bench.targets.launch import (
+    ACCOUNTS,
+    INIT_TIMEOUT_S,
+    POLL_S,
+    PROBE_TIMEOUT_S,
+    SHOP,
+    START_TIMEOUT_S,
+    Running,
+    TargetError,
+    deploy_shop,
+    network_words,
+    run_command,
+    short_folder,
+    up_command,
+    with_client_versions,
+)
+from chandlery.bench.targets.spec import TargetSpec, components_of
+from chandlery.common.documents import read_json, write_file
+from chandlery.common.processes.children import ControlError, SupervisionError
+from chandlery.common.processes.control import CONTROL_SOCKET, ControlServer
+from chandlery.common.showing import HIDDEN
+
+CALL_TIMEOUT_S = START_TIMEOUT_S + 60.0
+CHAIN_ID = {"jsonrpc": "2.0", "id": 1, "method": "eth_chainId", "params": []}
+CENTRAL_FILES = ("descriptor.json", "admin.json", "secrets.json")
+# Every password of a target is 40 hexadecimal digits; account addresses start with 0x.
+PASSWORD = re.compile(r"(?<![0-9a-fx])[0-9a-f]{40}(?![0-9a-f])")
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """A connected cluster: its plan, each host's agent, and the load generators."""
+
+    plan: ClusterPlan
+    agents: Mapping[str, HostAgent]
+    pool: WorkerPool
+
+
+@asynccontextmanager
+async def open_cluster(plan: ClusterPlan, count: int | None) -> AsyncIterator[Cluster]:
+    """Start an agent on each host, and `count` load generators (None: one on each
+    worker of the generators' hosts).
+    """
+    async with connected(plan.scheduler) as actors:
+        agents = await asyncio.gather(
+            *(
+                actors.start(HostAgent, h.workers[0], h.name)
+                for h in plan.hosts.values()
+            )
+        )
+        pool = await start_pool(actors, dict([*plan.generator_workers.items()][:count]))
+        yield Cluster(plan, dict(zip(plan.hosts, agents, strict=True)), pool)
+
+
+async def _on(host: str, call: Awaitable[T]) -> T:
+    """Await a call to a host's agent. Raises TargetError, which names the host."""
+    try:
+        return await asyncio.wait_for(call, CALL_TIMEOUT_S)
+    except (BenchError, SupervisionError, OSError) as error:
+        text = PASSWORD.sub(HIDDEN, str(error)) or "no answer"
+        raise TargetError(f"{host}: {text}") from None
+
+
+async def _on_all(calls: Iterable[tuple[str, Awaitable[T]]]) -> list[T]:
+    """Await calls to several hosts. The first failure cancels the other calls."""
+    tasks = [asyncio.ensure_future(_on(host, call)) for host, call in calls]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+class RemoteComponents:
+    """Forwards control requests and network faults to the hosts of a target."""
+
+    def __init__(self, cluster: Cluster, host_of: Mapping[str, str]) -> None:
+        self.host_of = host_of
+        self._agents = cluster.agents
+        # Meter one host of each machine in use, because namespaces share their cores.
+        hosts = [*host_of.values(), *cluster.plan.generators]
+        machines = {cluster.plan.hosts[at].facts["machine_number"]: at for at in hosts}
+        self._metered = list(machines.values())
+
+    async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
+        """Handle one request from the local control socket."""
+        fields = {key: request[key] for key in request.keys() - {"id", "op"}}
+        try:
+            if op == "list":
+                return await self._list(fields)
+            await _on_all(
+                (host, self._agents[host].control(op, fields | {"component": name}))
+                for name, host in self._named(str(fields.get("component")))
+            )
+        except BenchError as error:
+            raise ControlError(str(error)) from None
+        return {}
+
+    async def _list(self, fields: dict[str, Any]) -> dict[str, Any]:
+        hosts = dict.fromkeys(self.host_of.values())
+        lists, machines = await asyncio.gather(
+            _on_all((at, self._agents[at].control("list", fields)) for at in hosts),
+            _on_all((at, self._agents[at].machine()) for at in self._metered),
+        )
+        rows = {row["name"]: row for one in lists for row in one["components"]}
+        return {
+            # Leave out the process ids, which would be mistaken for local ones.
+            "components": [rows[n] | {"pid": None, "pids": []} for n in self.host_of],
+            "machine": {key: sum(one[key] for one in machines) for key in machines[0]},
+        }
+
+    async def drop(self, kind: str, components: str, fault: int) -> None:
+        """Inject a network fault into components. Raises BenchError, after undoing it,
+        if one of their hosts cannot filter packets.
+        """
+        try:
+            for name, host in self._named(components):
+                await _on(host, self._agents[host].drop(kind, name, fault))
+        except BenchError:
+            await self.heal(components, fault)
+            raise
+
+    async def heal(self, components: str, fault: int) -> None:
+        """Undo a network fault."""
+        hosts = {host for _, host in self._named(components)}
+        await _on_all((host, self._agents[host].heal(fault)) for host in hosts)
+
+    def _named(self, components: str) -> list[tuple[str, str]]:
+        names = components.split("+")
+        if unknown := [name for name in names if name not in self.host_of]:
+            raise BenchError(f"the target has no component '{unknown[0][:40]}'")
+        return [(name, self.host_of[name]) for name in names]
+
+
+class ClusterLauncher:
+    """Starts one target on a cluster, and stops it again. `name` is the target's name
+    in the plan, and `has_cgroups` prepares it for network faults.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        spec: TargetSpec,
+        name: str,
+        log_folder: Path,
+        has_cgroups: bool,
+    ) -> None:
+        self._cluster, self._spec, self._log_folder = cluster, spec, log_folder
+        self._host_of = cluster.plan.placements[name]
+        self._hosts = list(dict.fromkeys(self._host_of.values()))
+        self._placement = cluster.plan.placement(name, secrets.token_hex(32))
+        self._has_cgroups = has_cgroups
+        self._folder = short_folder("chandlery-cluster-")
+        self._home = self._folder / "t"
+        self._remote = RemoteComponents(cluster, self._host_of)
+        self._socket = self._folder / CONTROL_SOCKET
+        self._control = ControlServer(self._socket, self._remote.handle)
+
+    async def start(self) -> Running:
+        """Start the target and wait until it is ready, or raise TargetError."""
+        is_chain = self._spec.kind == "validators"
+        descriptor = await (self._start_chain() if is_chain else self._start_central())
+        await self._control.open()
+        descriptor = replace(descriptor, control=str(self._socket))
+        equipment = Equipment(cluster=self._remote)
+        return Running(self._spec.name, descriptor, self._home, equipment)
+
+    async def _launch(self, launches: Mapping[str, Launch]) -> list[dict[str, bytes]]:
+        agents = self._cluster.agents
+        return await _on_all(
+            (at, agents[at].start(one)) for at, one in launches.items()
+        )
+
+    def _for_host(self, host: str, words: list[str], **more: Any) -> Launch:
+        here = replace(self._placement, here=self._cluster.plan.hosts[host].address)
+        return Launch(words, here, has_cgroups=self._has_cgroups, **more)
+
+    async def _start_central(self) -> Descriptor:
+        _, *words = up_command(self._spec, Path(FOLDER))
+        results = await self._launch(
+            {at: self._for_host(at, words, results=CENTRAL_FILES) for at in self._hosts}
+        )
+        self._home.mkdir(mode=0o700)
+        # All hosts write the same files, except that each lists only its components.
+        for name, content in results[0].items():
+            write_file(self._home / name, content)
+        described = read_json(self._home / "descriptor.json")
+        roles = components_of(self._spec)
+        described["components"] = [{"name": n, "role": roles[n]} for n in self._host_of]
+        described["software"]["cores"] = self._cores()
+        descriptor = parse_descriptor(described)
+        urls = read_json(self._home / "admin.json")["urls"]
+        urls += [endpoint.url for endpoint in descriptor.endpoints]
+        await _until_ready([f"{url}/ready" for url in urls])
+        return descriptor
+
+    async def _start_chain(self) -> Descriptor:
+        words = ["init", str(self._home), *network_words(self._spec)]
+        await run_command(words, self._log_folder / "init.log", INIT_TIMEOUT_S)
+        descriptor = load_descriptor(self._home / "descriptor.json")
+        # The file has loopback addresses, which `shop deploy` would use.
+        (self._home / "descriptor.json").unlink()
+        for node in descriptor.components:
+            self._configure(node.name, descriptor.components)
+        words = ["network", "up", FOLDER, "--foreground"]
+        await self._launch(
+            {at: self._for_host(at, words, files=self._files(at)) for at in self._hosts}
+        )
+        login = f"http://token:{self._placement.password('rpc')}@"
+        endpoints = tuple(
+            replace(one, url=login + self._address(one.component, 0))
+            for one in descriptor.endpoints
+        )
+        descriptor = replace(
+            descriptor,
+            endpoints=endpoints,
+            links=tuple(
+                replace(link, address=self._address(link.target, 1))
+                for link in descriptor.links
+            ),
+            software={**descriptor.software, "cores": self._cores()},
+        )
+        await _until_ready([endpoint.url for endpoint in endpoints], CHAIN_ID)
+        accounts, shop = self._home / ACCOUNTS, self._home / SHOP
+        await deploy_shop(endpoints[0].url, accounts, shop, self._log_folder)
+        return await with_client_versions(descriptor)
+
+    def _address(self, component: str, port: int) -> str:
+        """Return HOST:PORT for the port with this index among a component's ports."""
+        placement = self._placement
+        return f"{placement.hosts[component]}:{placement.ports(component)[port]}"
+
+    def _configure(self, name: str, nodes: Collection[Component]) -> None:
+        """Rewrite a validator's node.toml for its host."""
+        placement, path = self._placement, self._home / name / "node.toml"
+        host, (rpc, p2p, metrics) = placement.hosts[name], placement.ports(name)
+        others = (node for node in nodes if node.name != name)
+        peers = [f"{node.address}@{self._address(node.name, 1)}" for node in others]
+        sharing = list(placement.hosts.values()).count(host)
+        changes: dict[str, dict[str, Any]] = {
+            "p2p": {
+                "host": host,
+                "port": p2p,
+                "address": f"{host}:{p2p}",
+                "peers": peers,
+            },
+            "rpc": {
+                "host": host,
+                "port": rpc,
+                "allowed_hosts": [host],
+                "token": placement.password("rpc"),
+            },
+            "metrics": {"port": metrics},  # This port stays on loopback.
+            "executor": {"threads": max(1, placement.cores[host] // sharing)},
+        }
+        document = tomlkit.parse(path.read_text(encoding="utf-8"))
+        for section, values in changes.items():
+            document.setdefault(section, tomlkit.table()).update(values)
+        write_file(path, tomlkit.dumps(document))
+
+    def _files(self, host: str) -> dict[str, bytes | None]:
+        """Return the genesis file and the folders of one host's validators."""
+        paths = [self._home / "genesis.json"]
+        for name in (name for name, at in self._host_of.items() if at == host):
+            paths += [self._home / name, *sorted((self._home / name).rglob("*"))]
+        return {
+            str(path.relative_to(self._home)): None
+            if path.is_dir()
+            else path.read_bytes()
+            for path in paths
+        }
+
+    def _cores(self) -> str:
+        cores, hosts = sum(self._placement.cores.values()), len(self._hosts)
+        return f"{cores} on {hosts} hosts" if hosts > 1 else f"{cores} on 1 host"
+
+    async def stop(self) -> None:
+        """Stop the target everywhere, and store its logs in the run's folder."""
+        stopping = asyncio.ensure_future(self._stop())
+        try:
+            await asyncio.shield(stopping)
+        except asyncio.CancelledError:
+            # A lost worker cancels the run, but the other hosts' logs are still wanted.
+            await stopping
+            raise
+
+    async def _stop(self) -> None:
+        try:
+            await self._control.close()
+            await asyncio.gather(*map(self._stop_host, self._hosts))
+        finally:
+            shutil.rmtree(self._folder, ignore_errors=True)
+
+    async def _stop_host(self, host: str) -> None:
+        try:
+            logs = await _on(host, self._cluster.agents[host].stop())
+        except TargetError as error:
+            logs = {"up.log": f"The logs could not be fetched from {error}\n"}
+        folder = self._log_folder / "hosts" / host
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, text in logs.items():
+            with (folder / Path(name).name).open("a", encoding="utf-8") as log:
+                log.write(PASSWORD.sub(HIDDEN, text))
+
+
+async def _until_ready(urls: list[str], body: object = None) -> None:
+    """Wait until every URL answers a GET, or a POST of `body`. Raises TargetError."""
+    http = HttpClient(urls)
+    await http.open()
+    waiting = list(urls)
+    try:
+        async with asyncio.timeout(START_TIMEOUT_S):
+            while waiting:
+                with suppress(RequestFailed, TimeoutError):
+                    request = http.request("POST" if body else "GET", waiting[0], body)
+                    if (await asyncio.wait_for(request, PROBE_TIMEOUT_S)).status == 200:
+                        del waiting[0]
+                        continue
+                await asyncio.sleep(POLL_S)
+    except TimeoutError:
+        raise TargetError(
+            f"{waiting[0].rpartition('@')[2]} was not ready within "
+            f"{START_TIMEOUT_S:g} s; see the logs in the run's folder"
+        ) from None
+    finally:
+        await http.close()

@@ -1,0 +1,393 @@
+"""Inspects a cluster before any load, and plans where everything will run.
+
+    plan = await preflight(settings, scenario, specs, terminal)
+
+A host is one IPv4 address with one or more Dask workers. The preflight checks versions,
+programs, ports, reachability and clocks, and reports all problems in one error.
+"""
+
+import asyncio
+import ipaddress
+from collections.abc import Awaitable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import urlsplit
+
+import psutil
+
+from chandlery.bench.cli import Terminal
+from chandlery.bench.cluster import placing
+from chandlery.bench.cluster.host import HostAgent, Route, routes_to
+from chandlery.bench.document import listed, plural
+from chandlery.bench.errors import BenchError, nearest
+from chandlery.bench.load.actors import Actors, connected
+from chandlery.bench.load.workers import WorkerSettings, measure_offset
+from chandlery.bench.results.descriptor import load_descriptor
+from chandlery.bench.targets.spec import PROVEN, TargetSpec, components_of
+from chandlery.bench.workload.scenario import Scenario
+from chandlery.bench.workload.settings import Problems
+from chandlery.common.processes.placement import Placement
+from chandlery.common.showing import shown_error
+
+CHECK_TIMEOUT_S = 120.0
+CLOCK_OFFSET_MS_MAX = 1000.0
+"""A larger offset would delay blocks, and let the shop serve stale reads."""
+PROGRAMS = {
+    "server": ("postgres",),
+    "database": ("postgres",),
+    "web": ("haproxy",),
+    "balancer": ("haproxy",),
+    "cache": ("valkey-server",),
+}
+"""The server programs that a host needs for a component, by the component's role."""
+IN_MEMORY = ("tmpfs", "ramfs")
+DEFAULT_PORTS = {"http": 80, "https": 443}
+HERE = "this machine"
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class Host:
+    """One host. `workers` holds the addresses of its Dask workers, and `facts` holds
+    what the report says about it.
+    """
+
+    name: str
+    address: str
+    workers: list[str]
+    facts: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class ClusterPlan:
+    """The hosts by name, the hosts that generate the load, and the host of each
+    component by target name.
+    """
+
+    scheduler: str
+    hosts: dict[str, Host]
+    first_port: int
+    generators: list[str] = field(default_factory=list)
+    placements: dict[str, dict[str, str]] = field(default_factory=dict)
+    why: list[str] = field(default_factory=list)
+
+    @property
+    def generator_workers(self) -> dict[str, str]:
+        """The host name of each worker that can generate load, by worker address."""
+        return {at: name for name in self.generators for at in self.hosts[name].workers}
+
+    def placement(self, target: str, secret: str = "") -> Placement:
+        """Return a target's placement in the form that its supervisors read."""
+        hosts = {part: self.hosts[at] for part, at in self.placements[target].items()}
+        return Placement(
+            {part: host.address for part, host in hosts.items()},
+            {host.address: host.facts.get("cores", 1) for host in hosts.values()},
+            self.first_port,
+            secret,
+        )
+
+    def recorded(self) -> dict[str, Any]:
+        """Return the plan for the run's manifest."""
+        return {
+            "hosts": {name: host.facts for name, host in self.hosts.items()},
+            "generators": self.generators,
+            "placements": self.placements,
+            "why": self.why,
+        }
+
+    def check_is_same(self, recorded: Mapping[str, Any]) -> None:
+        """Raise BenchError unless a resumed run has its earlier hosts and placement."""
+
+        def essence(plan: Mapping[str, Any]) -> object:
+            hosts = plan["hosts"].items()
+            hardware = {name: (one["cpu"], one["cores"]) for name, one in hosts}
+            return hardware, plan["generators"], plan["placements"]
+
+        if essence(recorded) != essence(self.recorded()):
+            raise BenchError(
+                f"this run began on the hosts {listed([*recorded['hosts']])}, and "
+                "needs them again with the same hardware and placement: start the "
+                "missing workers, or begin a new run"
+            )
+
+
+async def preflight(
+    settings: WorkerSettings,
+    scenario: Scenario,
+    specs: Sequence[TargetSpec],
+    terminal: Terminal,
+) -> ClusterPlan:
+    """Check the cluster and print the placement. Raises BenchError."""
+    problems = Problems()
+    _check_targets(scenario, specs, problems)
+    problems.raise_all()
+    terminal("checking the cluster")
+    async with connected(settings.address) as actors:
+        hosts = _hosts_of(await actors.workers())
+        plan = ClusterPlan(settings.address, hosts, scenario.first_port)
+        _place(plan, scenario, specs, problems)
+        if (settings.count or 0) > len(plan.generator_workers):
+            problems.add(
+                "generators",
+                f"--generators {settings.count} needs that many workers on "
+                f"{listed(plan.generators)}: use `dask worker --nworkers`",
+            )
+        await _Checks(plan, specs, actors, problems).run()
+        is_encrypted = actors.client.scheduler.address.startswith("tls://")
+    problems.raise_all()
+    terminal.say(f"{plural(len(hosts), 'host')} passed the preflight checks")
+    for line in (*plan.why, *_warnings(plan, is_encrypted)):
+        terminal.say(line)
+    return plan
+
+
+def _check_targets(
+    scenario: Scenario, specs: Sequence[TargetSpec], problems: Problems
+) -> None:
+    if scenario.sites:
+        problems.add("site", "--cluster cannot be used with emulated sites")
+    for spec in specs:
+        has_dns = spec.kind == "central" and "dns" in components_of(spec).values()
+        if has_dns or spec.kind == "synthetic" or PROVEN in spec.options:
+            problems.add(
+                "targets",
+                f"{spec.name} depends on the loopback addresses of one machine, so it "
+                "cannot run with --cluster",
+            )
+
+
+def _hosts_of(workers: Mapping[str, Mapping[str, Any]]) -> dict[str, Host]:
+    """Group workers by address. A host with one worker takes that worker's `--name`."""
+    by_address: dict[ipaddress.IPv4Address, list[str]] = {}
+    for worker, described in workers.items():
+        try:
+            address = ipaddress.IPv4Address(described["host"])
+        except ValueError:
+            raise BenchError(
+                f"the worker {worker} has no IPv4 address: start it with --host ADDRESS"
+            ) from None
+        by_address.setdefault(address, []).append(worker)
+    hosts = []
+    for address, own in sorted(by_address.items()):
+        name = str(workers[own[0]]["name"])
+        is_plain = name[:1].isalpha() and name.replace("-", "").isalnum()
+        is_named = len(own) == 1 and is_plain
+        hosts.append(Host(name if is_named else str(address), str(address), own))
+    return {host.name: host for host in hosts}
+
+
+def _place(
+    plan: ClusterPlan,
+    scenario: Scenario,
+    specs: Sequence[TargetSpec],
+    problems: Problems,
+) -> None:
+    names = {host.address: name for name, host in plan.hosts.items()}
+    wishes: dict[str, list[str]] = {}
+    for wish in scenario.hosts:
+        if (name := names.get(wish.name, wish.name)) in plan.hosts:
+            wishes.setdefault(name, []).extend(wish.holds)
+        else:
+            problems.add(
+                "host",
+                f"the scenario's host '{name}' has no worker; the cluster has "
+                f"{', '.join(plan.hosts)}{nearest(name, plan.hosts)}",
+            )
+    local = (one.address for own in psutil.net_if_addrs().values() for one in own)
+    own = next((names[address] for address in local if address in names), None)
+    plan.generators = placing.generator_hosts([*plan.hosts], wishes, own)
+    servers = placing.server_hosts([*plan.hosts], plan.generators)
+    plan.placements = {
+        spec.name: placing.place(components_of(spec), servers, wishes)
+        for spec in specs
+        if not spec.is_remote
+    }
+    plan.why = placing.explain(plan.placements, plan.generators, wishes)
+
+
+def _warnings(plan: ClusterPlan, is_encrypted: bool) -> list[str]:
+    lines = []
+    if not is_encrypted:
+        lines.append(
+            "warning: the cluster has no TLS, so anybody who can reach it can run code "
+            "on its hosts (docs/cluster.md)"
+        )
+    hosts = plan.hosts.values()
+    if volatile := [
+        host.name for host in hosts if host.facts["filesystem"] in IN_MEMORY
+    ]:
+        lines.append(
+            f"warning: data is kept in memory on {listed(volatile)}, where fsync costs "
+            "nothing; start those workers with --local-directory on a disk"
+        )
+    return lines
+
+
+class _Checks:
+    """The checks of one cluster. A host that fails to answer is not checked further."""
+
+    def __init__(
+        self,
+        plan: ClusterPlan,
+        specs: Sequence[TargetSpec],
+        actors: Actors,
+        problems: Problems,
+    ) -> None:
+        self._plan, self._specs = plan, specs
+        self._actors, self._problems = actors, problems
+        self._agents: dict[str, HostAgent] = {}
+
+    async def run(self) -> None:
+        hosts = self._plan.hosts.values()
+        await self._check_scheduler()
+        await asyncio.gather(*(self._asked(h.name, self._inspect(h)) for h in hosts))
+        answering = [host for host in hosts if host.name in self._agents]
+        self._compare_packages(answering)
+        # Hosts with the same boot id share a machine. Number the machines instead of
+        # recording their ids.
+        machines: dict[str, int] = {}
+        for host in answering:
+            boot_id = host.facts.pop("boot_id")
+            host.facts["machine_number"] = machines.setdefault(boot_id, len(machines))
+            await self._asked(host.name, self._check_clock(host))
+        await self._check_network(answering)
+        for spec in (spec for spec in self._specs if spec.is_remote):
+            for name in (n for n in self._plan.generators if n in self._agents):
+                await self._asked(name, self._check_target(self._agents[name], spec))
+
+    async def _asked(self, name: str, call: Awaitable[T]) -> T | None:
+        """Return a call's result, or record its failure as a problem of this host."""
+        try:
+            return await asyncio.wait_for(call, CHECK_TIMEOUT_S)
+        except (BenchError, OSError) as error:
+            self._add(name, str(error) or "it does not answer")
+            return None
+
+    def _add(self, name: str, problem: str) -> None:
+        self._problems.add("host", f"{name}: {problem}")
+
+    async def _check_scheduler(self) -> None:
+        found: object = None
+        with suppress(ImportError):
+            found = await self._actors.client.run_on_scheduler(version, "chandlery")
+        if problem := _version_problem(found):
+            self._add("the scheduler", problem)
+
+    async def _inspect(self, host: Host) -> None:
+        # Call a function of the standard library first, which works without chandlery.
+        found = await self._actors.client.run(
+            version, "chandlery", workers=host.workers, on_error="return"
+        )
+        for problem in filter(None, map(_version_problem, found.values())):
+            raise BenchError(problem)
+        agent = await self._actors.start(HostAgent, host.workers[0], host.name)
+        host.facts = await agent.facts()
+        self._agents[host.name] = agent
+        needed = {
+            program
+            for spec in self._specs
+            for part, at in self._plan.placements.get(spec.name, {}).items()
+            if at == host.name
+            for program in PROGRAMS.get(components_of(spec)[part], ())
+        }
+        programs = await agent.programs() if needed else {}
+        for name in sorted(needed):
+            if "problem" in programs[name]:
+                self._add(host.name, programs[name]["problem"])
+            else:
+                host.facts.setdefault("programs", {})[name] = programs[name]["version"]
+
+    def _compare_packages(self, hosts: Sequence[Host]) -> None:
+        """Require the same packages and programs on all hosts that run components."""
+        used = {at for hosts in self._plan.placements.values() for at in hosts.values()}
+        servers = [host for host in hosts if host.name in used]
+        versions: dict[str, dict[str, list[str]]] = {}
+        packages = {name for host in servers for name in host.facts["packages"]}
+        for host in servers:
+            own = dict.fromkeys(packages, "not installed") | host.facts["packages"]
+            for name, found in (own | host.facts.get("programs", {})).items():
+                versions.setdefault(name, {}).setdefault(found, []).append(host.name)
+        for name, where in sorted(versions.items()):
+            if len(where) > 1:
+                each = (f"{found} on {listed(names)}" for found, names in where.items())
+                self._add(name, f"{'; '.join(each)}: install the same everywhere")
+
+    async def _check_clock(self, host: Host) -> None:
+        offset = await measure_offset(self._agents[host.name].now)
+        host.facts["clock_offset_ms"] = offset.wall_ms
+        host.facts["clock_known_to_ms"] = offset.known_to_ms
+        if abs(offset.wall_ms) - offset.known_to_ms > CLOCK_OFFSET_MS_MAX:
+            self._add(
+                host.name,
+                f"its clock differs from this machine's by {offset.wall_ms / 1000:.1f} "
+                "s; synchronize the clocks, for example with chrony",
+            )
+
+    async def _check_network(self, hosts: Sequence[Host]) -> None:
+        """Listen on every port that will be used, and connect to it from every host."""
+        ports = {host.address: {self._plan.first_port} for host in hosts}
+        for target in self._plan.placements:
+            placement = self._plan.placement(target)
+            for part, address in placement.hosts.items():
+                ports.get(address, set()).update(placement.ports(part))
+        opened: dict[str, list[int]] = {}
+        for host in hosts:
+            wanted = sorted(ports[host.address])
+            listening = self._agents[host.name].listen(host.address, wanted)
+            errors = await self._asked(host.name, listening) or {}
+            for port, error in errors.items():
+                advice = "free it, or set the scenario's first_port"
+                self._add(host.name, f"port {port}: {error}; {advice}")
+            opened[host.address] = [port for port in wanted if port not in errors]
+        callers = {host.name: self._agents[host.name].routes(opened) for host in hosts}
+        found = await asyncio.gather(
+            *(
+                self._asked(*call)
+                for call in (callers | {HERE: routes_to(opened)}).items()
+            )
+        )
+        routes = dict(zip([*callers, HERE], found, strict=True))
+        for host in hosts:
+            self._note_routes(
+                host, {n: r[host.address] for n, r in routes.items() if r}
+            )
+
+    async def _check_target(self, agent: HostAgent, spec: TargetSpec) -> None:
+        """Raise BenchError if a host cannot reach a target that the user runs."""
+        urls = spec.where.split(",")
+        if spec.kind == "descriptor":
+            urls = [one.url for one in load_descriptor(Path(spec.where)).endpoints]
+        for url in map(urlsplit, urls):
+            host, port = str(url.hostname), url.port or DEFAULT_PORTS[url.scheme]
+            if (await agent.routes({host: [port]}))[host].closed:
+                raise BenchError(f"it cannot reach {spec.name} at {host}:{port}")
+
+    def _note_routes(self, host: Host, routes: Mapping[str, Route]) -> None:
+        """Record the round trips to a host, and the ports that cannot be reached."""
+        host.facts["round_trips_ms"] = {
+            name: route.round_trip_ms
+            for name, route in routes.items()
+            if name not in (HERE, host.name)
+        }
+        if failing := [name for name, route in routes.items() if route.closed]:
+            closed = sorted({port for name in failing for port in routes[name].closed})
+            self._add(
+                host.name,
+                f"{listed(failing)} cannot reach {host.address} on TCP "
+                f"{'ports' if closed[1:] else 'port'} {', '.join(map(str, closed))}; "
+                "check the routes and the firewall",
+            )
+
+
+def _version_problem(found: object) -> str | None:
+    """Describe what is wrong with the chandlery version that a process reported."""
+    own = version("chandlery")
+    if found == own:
+        return None
+    if isinstance(found, OSError):
+        return f"it does not answer: {shown_error(found)}"
+    has = f"chandlery {found}" if isinstance(found, str) else "no chandlery"
+    return f"it has {has}, but this machine has {own}: install the same everywhere"

@@ -1,0 +1,232 @@
+"""Starts objects ("actors") on Dask workers, and notices when either side is lost.
+
+    async with connected("tls://host:8786") as actors:
+        remote = await actors.start(LoadWorker, worker_address, "host2")
+        async with actors.watched():    # raises WorkerLost
+            await remote.hello()
+
+If the benchmark is killed or loses its connection, the scheduler releases its actors.
+Each actor notices that within a second and closes itself. In the other direction, the
+benchmark pings every actor once a second.
+
+dask.distributed is an optional dependency, which is imported only when it is used.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from importlib.metadata import version
+from typing import Any, TypeVar, cast
+
+from chandlery.bench.errors import BenchError, Exit
+from chandlery.common.installed import how_to_get_extras
+from chandlery.common.showing import shown_text
+
+CONNECT_TIMEOUT_S = 30
+SILENCE_S = 30.0
+"""A worker that does not answer a ping for this many seconds counts as lost."""
+CLOSE_TIMEOUT_S = 60.0
+WATCH_PERIOD_S = 1.0
+POLL_S = 0.25
+
+
+class WorkerLost(BenchError):
+    """A worker has exited or is unreachable. This ends the run."""
+
+
+class Actor:
+    """The base class of objects that live on a worker for the length of a run."""
+
+    async def now(self) -> tuple[int, int]:
+        """Return this machine's monotonic and wall clock times in nanoseconds."""
+        return time.monotonic_ns(), time.time_ns()
+
+    async def close(self) -> None:
+        """Stop everything that this actor started. It may be called more than once."""
+
+    async def close_when_released(self) -> None:
+        """Call `close` as soon as the scheduler releases this actor."""
+        worker = import_distributed().get_worker()
+
+        async def watch() -> None:
+            while True:
+                await asyncio.sleep(WATCH_PERIOD_S)
+                if self not in worker.state.actors.values():
+                    return await self.close()
+
+        self._watching = asyncio.create_task(watch())
+
+
+A = TypeVar("A", bound=Actor)
+
+
+class RemoteWorker:
+    """A proxy for an actor in another process. Once that process is lost, every call
+    raises ConnectionError.
+    """
+
+    def __init__(self, actor: Any, name: str = "") -> None:
+        self._actor = actor
+        self.name = name
+        self.is_lost = False
+
+    def __getattr__(self, method: str) -> Any:
+        async def ask(*arguments: object) -> Any:
+            if self.is_lost:
+                raise ConnectionError("its worker is lost")
+            try:
+                return await getattr(self._actor, method)(*arguments)
+            except RuntimeError as error:
+                raise ConnectionError(str(error)) from None
+
+        return ask
+
+    async def ping(self) -> None:
+        """Set `is_lost` unless the actor answers."""
+        answer = asyncio.ensure_future(self.now())
+        try:
+            # Count polls instead of using a deadline, so that a long computation in
+            # this process is not mistaken for a silent worker.
+            for _ in range(int(SILENCE_S / POLL_S)):
+                await asyncio.wait([answer], timeout=POLL_S)
+                if answer.done() or self._is_dropped():
+                    break
+            self.is_lost = not answer.done() or answer.exception() is not None
+        finally:
+            answer.cancel()
+
+    def _is_dropped(self) -> bool:
+        """Return whether the scheduler has reported the loss of the actor's worker."""
+        try:
+            # Dask checks the actor's status whenever a method is looked up.
+            return self._actor.now is None
+        except RuntimeError:
+            return True
+
+
+class Actors:
+    """A connection to a scheduler, and the actors that were started through it."""
+
+    def __init__(self, client: Any) -> None:
+        self.client = client
+        self._members: list[RemoteWorker] = []
+
+    async def workers(self, count: int = 1) -> dict[str, dict[str, Any]]:
+        """Wait for `count` workers. Return the scheduler's description of all workers,
+        sorted by address.
+        """
+        try:
+            await self.client.wait_for_workers(count, timeout=CONNECT_TIMEOUT_S)
+        except (TimeoutError, OSError):
+            raise BenchError(
+                f"the scheduler has not got {count} worker(s) after "
+                f"{CONNECT_TIMEOUT_S} s; start them with 'dask worker ADDRESS', or ask "
+                "for fewer generators"
+            ) from None
+        identity = await self.client.scheduler.identity(n_workers=-1)
+        return dict(sorted(identity["workers"].items()))
+
+    async def start(self, kind: type[A], worker: str, name: str) -> A:
+        """Create an actor on the worker with this address. Messages call it `name`."""
+        future = self.client.submit(
+            kind, actor=True, pure=False, workers=[worker], allow_other_workers=False
+        )
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                member = RemoteWorker(await future, name)
+                await member.close_when_released()
+        except (OSError, ImportError, RuntimeError, AttributeError) as error:
+            raise BenchError(
+                f"{name} did not start ({str(error) or 'no answer'}): chandlery[bench] "
+                f"{version('chandlery')} must be installed where the scheduler and "
+                "the workers run"
+            ) from None
+        self._members.append(member)
+        return cast("A", member)
+
+    @property
+    def loss(self) -> WorkerLost | None:
+        """An error that names the workers known to be lost, or None."""
+        names = dict.fromkeys(one.name for one in self._members if one.is_lost)
+        if not names:
+            return None
+        text = f"lost the Dask worker of {', '.join(names)}"
+        return WorkerLost(text, Exit.INVALID_MEASUREMENT)
+
+    async def check(self) -> None:
+        """Ping all actors, and raise WorkerLost unless all of them answer."""
+        await asyncio.gather(*(member.ping() for member in self._members))
+        if (loss := self.loss) is not None:
+            raise loss
+
+    @asynccontextmanager
+    async def watched(self) -> AsyncIterator[None]:
+        """Cancel the `with` block and raise WorkerLost if a worker is lost."""
+        body = asyncio.current_task()
+        assert body is not None
+
+        async def watch() -> None:
+            try:
+                while True:
+                    await self.check()
+                    await asyncio.sleep(WATCH_PERIOD_S)
+            except WorkerLost:
+                body.cancel()
+
+        watcher = asyncio.create_task(watch())
+        try:
+            yield
+        except asyncio.CancelledError:
+            if watcher.done() and (loss := self.loss) is not None:
+                body.uncancel()
+                raise loss from None
+            raise
+        finally:
+            watcher.cancel()
+
+    async def close(self) -> None:
+        """Close all actors. One that fails to respond closes itself when released."""
+        calls = [
+            asyncio.wait_for(one.close(), CLOSE_TIMEOUT_S) for one in self._members
+        ]
+        await asyncio.gather(*calls, return_exceptions=True)
+
+
+@asynccontextmanager
+async def connected(address: str, direct: bool = False) -> AsyncIterator[Actors]:
+    """Connect to a scheduler. With `direct`, calls go straight to its workers.
+
+    TLS certificates come from Dask's own configuration.
+    """
+    distributed = import_distributed()
+    async with AsyncExitStack() as stack:
+        try:
+            client = await distributed.Client(
+                address,
+                asynchronous=True,
+                timeout=CONNECT_TIMEOUT_S,
+                direct_to_workers=direct,
+            )
+        except (OSError, ValueError, TypeError, RuntimeError) as error:
+            raise BenchError(
+                shown_text(f"no scheduler answers at {address} ({error})")
+                + "; start one with 'dask scheduler', and its workers with 'dask "
+                "worker ADDRESS'. For TLS, see docs/cluster.md"
+            ) from None
+        stack.push_async_callback(client.close)
+        actors = Actors(client)
+        stack.push_async_callback(actors.close)
+        yield actors
+
+
+def import_distributed() -> Any:
+    """Return the module dask.distributed, or raise BenchError if it is missing."""
+    try:
+        import distributed
+    except ImportError:
+        raise BenchError(
+            "load from several processes or machines needs dask.distributed: "
+            + how_to_get_extras("bench-dask")
+        ) from None
+    return distributed

@@ -1,0 +1,263 @@
+"""Tests that follow docs/cluster.md on five network namespaces."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+from chandlery.common.timing import wait_until
+from tests.bench.cluster.machines import (
+    DEADLINE_S,
+    GUIDE,
+    Machines,
+    command_of_guide,
+    five_machines,
+    no_namespaces,
+)
+
+pytestmark = [
+    pytest.mark.needs("ip", "openssl"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
+    pytest.mark.timeout(1500),
+]
+COMPARE = f"{command_of_guide('chandlery compare --cluster')} --scenario light.toml"
+# This load is light enough for a busy machine, and no limit depends on its speed.
+LIGHT = """
+extends = "quick"
+customers = 30
+past_orders = 10
+time_budget_s = 3000
+arrivals = { sessions_per_s = 6 }
+objective = { success_share = 0.5, order_latency_ms = 9000, order_quantile = 0.5 }
+"""
+BRIEF = "knee = false\nfault = []\nphases = { warmup_s = 1, baseline_s = %d }\n"
+WITH_SWEEP = """
+phases = { warmup_s = 1, baseline_s = 6, guard_s = 1, after_fault_s = 36 }
+
+[knee]
+start_sessions_per_s = 10
+sessions_per_s_min = 2
+sessions_per_s_max = 10
+orders = 20
+order_quantile = 0.5
+"""
+# This script prints the status that each URL returns to a request without credentials.
+STRANGER = """
+import sys, urllib.error, urllib.request
+opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+for url in sys.argv[1:]:
+    try:
+        print(opener.open(url, None if "/api/" in url else b"{}", 60).status)
+    except urllib.error.HTTPError as error:
+        print(error.code)
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Machines]:
+    if (why := no_namespaces()) is not None:
+        pytest.skip(why)
+    with five_machines() as machines:
+        machines.start_dask()
+        yield machines
+
+
+def scenario(cluster: Machines, settings: str) -> None:
+    (cluster.folder(1) / "light.toml").write_text(LIGHT + settings)
+
+
+def latest(cluster: Machines) -> Path:
+    return (cluster.folder(1) / "runs/latest").resolve()
+
+
+def figures(cluster: Machines) -> dict:
+    return json.loads((latest(cluster) / "figures.json").read_text())
+
+
+def under_load(cluster: Machines, target: str, out: str) -> subprocess.Popen:
+    """Start a comparison, and return once the target's first trial has begun."""
+    command = f"exec {COMPARE} --target {target} --out {out} > {out}.log 2>&1"
+    benchmark = cluster.start(1, command)
+    samples = cluster.folder(1) / out / f"latest/targets/{target}/trial-1/now.json"
+    wait_until(lambda: samples.exists() or benchmark.poll(), "load", DEADLINE_S, 0.2)
+    assert benchmark.poll() is None, (cluster.folder(1) / f"{out}.log").read_text()
+    return benchmark
+
+
+def strangers_get(cluster: Machines, *urls: str) -> set[str]:
+    (cluster.folder(5) / "stranger.py").write_text(STRANGER)
+    return set(cluster.run(5, f"python stranger.py {' '.join(urls)}").stdout.split())
+
+
+def test_the_guide_gives_every_figure_for_all_three_targets(cluster: Machines) -> None:
+    scenario(cluster, WITH_SWEEP)
+    ran = cluster.run(1, COMPARE)
+    found = figures(cluster)
+    placed = found["cluster"]["placements"]
+    assert found["cluster"]["generators"] == ["host1"]
+    assert sorted(placed["validators-4"].values()) == [f"host{n}" for n in (2, 3, 4, 5)]
+    assert "7 components share 4 hosts" in ran.stderr
+    assert [target["name"] for target in found["targets"]] == list(placed)
+    for target in found["targets"]:
+        name, trial = target["name"], target["trials"][-1]
+        assert trial["valid"]
+        assert target["knee_sessions_per_s"] > 0
+        assert trial["operations"]["place_order"]["latency_ms"]["p50"] > 0
+        assert trial["cost"]["cpu_ms_per_order"] > 0
+        parts = trial["cost"]["components"]
+        assert parts.keys() == placed[name].keys()
+        assert all(part["sent_bytes_per_order"] > 0 for part in parts.values())
+        assert trial["cost"]["written_bytes_per_order"] > 0
+        (fault,) = trial["faults"]
+        assert fault["not_run"] is None
+        assert fault["impact"]["buyers"] > 0
+        assert trial["orders"]["lost"] == 0 < trial["orders"]["acknowledged"]
+        for component, host in placed[name].items():
+            logs = latest(cluster) / "targets" / name / "hosts" / host
+            assert (logs / f"{component}.log").stat().st_size
+    for name, host in found["cluster"]["hosts"].items():
+        assert host["cores"] > 0
+        assert abs(host["clock_offset_ms"]) <= host["clock_known_to_ms"] + 1
+        assert all(ms > 0 for ms in host["round_trips_ms"].values())
+        assert len(host["round_trips_ms"]) == 4
+        assert name in (latest(cluster) / "report.html").read_text()
+    assert "5 hosts on 1 machine" in ran.stdout
+    assert cluster.leftovers() == []
+    for number in range(1, 6):
+        assert not list(cluster.folder(number).rglob("chandlery-*"))
+
+
+def test_killing_the_benchmark_stops_everything_and_no_secret_is_stored(
+    cluster: Machines,
+) -> None:
+    scenario(cluster, BRIEF % 3000)
+    benchmark = under_load(cluster, "cached", "killed")
+    (placement,) = cluster.folder(2).glob("dask/*/*/chandlery-*/placement.json")
+    secrets = json.loads((placement.parent / "t/secrets.json").read_text())
+    admin = json.loads((placement.parent / "t/admin.json").read_text())
+    described = json.loads((placement.parent / "t/descriptor.json").read_text())
+    urls = [*admin["urls"], described["endpoints"][0]["url"]]
+    assert strangers_get(cluster, *(f"{url}/api/catalogue" for url in urls)) == {"401"}
+    commands = " ".join(cluster.processes().values())
+    benchmark.kill()
+    cluster.wait_until_clean()
+    wait_until(lambda: not placement.exists(), "the data is deleted", DEADLINE_S)
+    logs = [*cluster.home.glob("machine*/*.log"), *cluster.home.glob("*/killed/**/*.*")]
+    stored = commands + "".join(path.read_text() for path in logs if path.is_file())
+    for secret in (*secrets.values(), admin["access_key"]):
+        assert secret not in stored
+
+
+def test_a_lost_worker_invalidates_the_trial_and_the_run_resumes(
+    cluster: Machines,
+) -> None:
+    scenario(cluster, BRIEF % 15)
+    benchmark = under_load(cluster, "validators-4", "lost")
+    # Hold the benchmark, so that its trial cannot end before the worker is killed.
+    benchmark.send_signal(signal.SIGSTOP)
+    assert strangers_get(cluster, "http://10.0.0.2:7300/") == {"401"}
+    nanny = psutil.Process(cluster.workers[3].pid)
+    for process in (nanny, *nanny.children()):
+        process.kill()
+    benchmark.send_signal(signal.SIGCONT)
+    assert benchmark.wait(DEADLINE_S) == 5
+    cluster.wait_until_clean()
+    run = cluster.folder(1) / "lost/latest"
+    found = json.loads((run / "figures.json").read_text())
+    (loss,) = found["lost_workers"]
+    assert (loss["target"], loss["trial"]) == ("validators-4", "trial-1")
+    assert "host3" in loss["reason"]
+    (target,) = found["targets"]
+    assert (target["trials"], target["missing"]) == ([], None)
+    assert (run / "targets/validators-4/hosts/host2/node1.log").stat().st_size
+
+    resume = command_of_guide("chandlery compare --resume").replace("runs/", "lost/")
+    assert "needs them again" in cluster.run(1, resume, code=2).stderr
+    cluster.start_worker(3)
+    cluster.wait_for_workers()
+    cluster.run(1, resume)
+    assert json.loads((run / "figures.json").read_text())["valid"]
+    assert "host3" in (run / "report.html").read_text().partition("Rejected trials")[2]
+    for path in run.resolve().rglob("*.*"):
+        assert not re.search(r"token:[0-9a-f]{40}", path.read_text()), path
+
+
+def test_the_preflight_lists_all_problems_before_anything_starts(
+    cluster: Machines,
+) -> None:
+    scenario(cluster, '[[host]]\nname = "host9"\nholds = ["db1"]\n')
+    server = "exec python -um http.server 7300 --bind 10.0.0.2"
+    with cluster.start(2, server, stdout=subprocess.PIPE) as taken:
+        try:
+            assert taken.stdout.readline()
+            cluster.run(4, "ip route add blackhole 10.0.0.5")
+            targets = "--target redundant --target own:chain=http://10.0.0.3:8545"
+            ran = cluster.run(1, f"{COMPARE} {targets} --generators 2 --out none", 2)
+        finally:
+            taken.kill()
+            cluster.run(4, "ip route delete blackhole 10.0.0.5")
+    for cause in (
+        "'host9' has no worker",
+        "--nworkers",
+        "host2: port 7300: address already in use",
+        "host4 cannot reach 10.0.0.5",
+        "host1: it cannot reach own at 10.0.0.3:8545",
+    ):
+        assert cause in ran.stderr
+    assert not (cluster.folder(1) / "none").exists()
+    assert cluster.leftovers() == []
+
+
+def test_a_shop_started_with_host_is_measured_from_another_machine(
+    cluster: Machines,
+) -> None:
+    up = "chandlery central up horizontal --balancers 2 --host 0.0.0.0 --port 8000"
+    try:
+        assert "http://10.0.0.2:8001" in cluster.run(2, f"{up} --dir shop").stdout
+        for name in ("descriptor.json", "admin.json"):
+            shutil.copy(cluster.folder(2) / "shop" / name, cluster.folder(1))
+        admin = json.loads((cluster.folder(1) / "admin.json").read_text())
+        urls = [f"{url}/admin/provision" for url in admin["urls"]]
+        assert strangers_get(cluster, *urls) == {"401"}
+        scenario(cluster, BRIEF % 4)
+        cluster.run(
+            1, "chandlery bench run light.toml --target central=descriptor.json"
+        )
+    finally:
+        cluster.run(2, "chandlery central down --dir shop")
+    trial = figures(cluster)["targets"][0]["trials"][-1]
+    assert trial["orders"]["lost"] == 0 < trial["orders"]["acknowledged"]
+    assert trial["cost"] is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["kill", "pause", "partition", "crash"])
+def test_faults_reach_the_hosts_that_the_scenario_chose(
+    cluster: Machines, kind: str
+) -> None:
+    example = re.search(r"```toml\n.*?\n(.*?)```", GUIDE, re.DOTALL)[1]
+    example = example.replace('"kill"', f'"{kind}"')
+    if kind == "crash":
+        example = example.replace("whole_host = true", "")
+    phases = "phases = { warmup_s = 1, baseline_s = 4, after_fault_s = 45 }"
+    scenario(cluster, f"knee = false\n{phases}\n{example}")
+    cluster.run(1, f"{COMPARE} --target redundant --target validators-4")
+    found = figures(cluster)
+    assert found["cluster"]["generators"] == ["host5"]
+    for target in found["targets"]:
+        placed = found["cluster"]["placements"][target["name"]]
+        (fault,) = target["trials"][-1]["faults"]
+        hit = fault["component"].split("+")
+        assert fault["not_run"] is None
+        assert fault["impact"]["left"] < fault["impact"]["buyers"]
+        assert target["trials"][-1]["orders"]["lost"] == 0
+        if kind != "crash":
+            assert {*hit} == {name for name in placed if placed[name] == placed[hit[0]]}
+    assert found["cluster"]["placements"]["redundant"]["balancer"] == "host2"

@@ -1,0 +1,110 @@
+"""Tests of the placement rule, and of the settings that need a cluster."""
+
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from chandlery.bench.cluster.placing import (
+    errors_of,
+    explain,
+    generator_hosts,
+    place,
+    server_hosts,
+)
+from chandlery.bench.errors import BenchError
+from chandlery.bench.load.workers import restored_settings, worker_settings
+from chandlery.bench.targets.spec import components_of, parse_target
+from chandlery.bench.workload.scenario import HostChoice
+from chandlery.node.cli.main import main
+
+HOSTS = [f"h{number}" for number in range(1, 10)]
+
+
+def roles(target):
+    return components_of(parse_target(target))
+
+
+@pytest.mark.parametrize("count", range(1, 10))
+@pytest.mark.parametrize("target", ["single", "cached", "redundant", "validators-7"])
+def test_hosts_are_shared_evenly_and_replicas_are_kept_apart(target, count):
+    generators = generator_hosts(HOSTS[:count], {}, None)
+    servers = server_hosts(HOSTS[:count], generators)
+    placed = place(roles(target), servers, {})
+    assert generators == ["h1"]
+    assert ("h1" in placed.values()) == (count == 1)
+    assert placed.keys() == roles(target).keys() - {"primary"}
+    for role in (None, *roles(target).values()):
+        on = Counter(at for n, at in placed.items() if role in (None, roles(target)[n]))
+        assert max(on[at] for at in servers) - min(on[at] for at in servers) <= 1
+    said = " ".join(explain({target: placed}, generators, {}))
+    assert ("components share" in said) == (len(placed) > len(servers))
+    assert ("shared with the targets" in said) == (count == 1)
+
+
+def test_the_generator_prefers_the_benchmarks_host_unless_it_is_taken():
+    assert generator_hosts(HOSTS, {}, "h3") == ["h3"]
+    assert generator_hosts(HOSTS, {"h3": ["db1"]}, "h3") == ["h1"]
+    assert generator_hosts(HOSTS, {"h5": ["generator"]}, "h3") == ["h5"]
+
+
+def test_a_name_overrides_a_role_and_a_role_is_spread_over_its_hosts():
+    wishes = {"h7": ["database", "balancer"], "h8": ["database", "balancer"]}
+    placed = place(roles("redundant"), HOSTS[1:], wishes | {"h1": ["db3"]})
+    assert [placed[name] for name in ("db1", "db2", "db3")] == ["h7", "h8", "h1"]
+    assert {placed["balancer"], placed["balancer2"]} == {"h7", "h8"}
+    assert (placed["app1"], placed["app2"]) == ("h2", "h3")
+
+
+def test_unknown_and_repeated_names_are_errors():
+    choices = [
+        HostChoice("a", ("db1", "validatr", "web")),
+        HostChoice("b", ("db1", "web")),
+    ]
+    unknown, repeated = errors_of(choices, "own.toml")
+    assert "'validatr'" in unknown
+    assert "'validator'" in unknown
+    assert "db1 is placed twice" in repeated
+
+
+@pytest.mark.parametrize(
+    ("settings", "words", "cause"),
+    [
+        ('[[host]]\nname = "a"\nholds = ["db1"]', "", "need --cluster"),
+        ('[[fault]]\nkind = "kill"\nwhole_host = true', "", "need --cluster"),
+        ('[[fault]]\nkind = "crash"\nwhole_host = true', "", "whole_host: use kill"),
+        ("", "--cluster tls://a:1 --workers tcp://a:1", "leave out --workers"),
+        ("", "--cluster tls://a:1 --target cdn", "cdn depends on the loopback"),
+        ("", "--cluster tls://a:1 --sites london,tokyo", "emulated sites"),
+    ],
+)
+def test_what_cannot_work_is_refused_before_connecting(
+    settings, words, cause, tmp_path: Path, capsys
+):
+    (tmp_path / "own.toml").write_text(f'extends = "quick"\n{settings}')
+    given = ["--scenario", str(tmp_path / "own.toml"), "--out", str(tmp_path / "runs")]
+    assert main(["compare", *given, *words.replace("a:1", "127.0.0.1:1").split()]) == 2
+    assert cause in capsys.readouterr().err
+    assert not (tmp_path / "runs").exists()
+
+
+def test_a_run_is_resumed_on_a_cluster_only_if_it_began_on_one():
+    cluster, workers = (
+        worker_settings(None, "", "tls://a"),
+        worker_settings(2, "tls://a"),
+    )
+    assert restored_settings(cluster.recorded(2), cluster).is_cluster
+    for recorded, given in ((cluster, workers), (cluster, None), (workers, cluster)):
+        with pytest.raises(BenchError, match="--cluster"):
+            restored_settings(recorded.recorded(2), given)
+
+
+@pytest.mark.slow
+def test_dask_is_not_imported_without_a_cluster():
+    code = (
+        "import sys, chandlery.bench.compare;"
+        "sys.exit(bool({'dask', 'distributed'} & sys.modules.keys()))"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
