@@ -47,6 +47,8 @@ from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.report.headline import trial_line
 from chandlery.bench.results.descriptor import DETECTION
 from chandlery.bench.results.folder import (
+    ELSEWHERE,
+    IN_CLUSTER,
     MANIFEST,
     PROBE,
     TRIAL,
@@ -383,7 +385,12 @@ def save_target(folder: RunFolder, state: TargetState) -> None:
 
 def how_to_go_on(run: Path) -> str:
     """Return a hint with the command that resumes a run."""
-    return f"Resume with: chandlery compare --resume {quote(str(run))}"
+    generators = None
+    with suppress(BenchError):  # The hint is still useful without the manifest.
+        generators = read_json(run / MANIFEST).get("generators")
+    flags = {ELSEWHERE: " --workers ADDRESS", IN_CLUSTER: " --cluster ADDRESS"}
+    flag = flags.get(generators["where"], "") if generators else ""
+    return f"Resume with: chandlery compare --resume {quote(str(run))}{flag}"
 
 
 class Campaign:

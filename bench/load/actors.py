@@ -152,6 +152,8 @@ class Actors:
         if not names:
             return None
         text = f"lost the Dask worker of {', '.join(names)}"
+        if len(names) > 1 and all(one.is_lost for one in self._members):
+            text = "lost the Dask scheduler, or all of its workers"
         return WorkerLost(text, Exit.INVALID_MEASUREMENT)
 
     async def check(self) -> None:

@@ -49,7 +49,7 @@ def advice_of(result: RunResult) -> Advice:
 def answer(result: RunResult) -> tuple[str, str]:
     """Return the report's first sentence, and the figures that support it."""
     if not result.measured:
-        return "Nothing was measured: no target could be started.", ""
+        return "Nothing was measured: no trial was completed.", ""
     if result.is_abridged:
         return ABRIDGED, ""
     advice = advice_of(result)

@@ -33,8 +33,8 @@ def command_of_guide(start: str) -> str:
 
 
 def no_namespaces() -> str | None:
-    if os.geteuid() != 0 or not all(map(shutil.which, ("ip", "unshare", "nsenter"))):
-        return "network namespaces need root, ip, unshare and nsenter"
+    if os.geteuid() != 0 or not all(map(shutil.which, ("ip", "nsenter", "setpriv"))):
+        return "network namespaces need root, iproute2 and util-linux"
     made = subprocess.run(["unshare", "--net", "--mount", "true"], check=False)
     return "this machine allows no namespaces" if made.returncode else None
 
@@ -56,7 +56,8 @@ class Machines:
         own = {"HOME": str(self.home), "TMPDIR": str(self.home), "PATH": path}
         enter = ["nsenter", "--net", "--mount", f"--target={self._holders[number].pid}"]
         process = subprocess.Popen(
-            [*enter, "sh", "-ec", f"cd; {script}"],
+            # The process ends with the tests, even if they are killed.
+            ["setpriv", "--pdeathsig=TERM", *enter, "sh", "-ec", f"cd; {script}"],
             env=os.environ | own,
             stdin=subprocess.DEVNULL,
             text=True,
