@@ -81,8 +81,10 @@ async def test_a_killed_server_stays_dead_until_it_is_started(
         assert mentions(told["shops"][0]["said"], "can buy")
         sold = told["shops"][0]["sold"]
         await story.act(0, "server", "restart")
-        told = await until(story, lambda s: s["shops"][0]["counted"])
-        assert part(told) == "up"
+        # The server may sell before the supervisor sees that it is ready.
+        told = await until(
+            story, lambda s: s["shops"][0]["counted"] and part(s) == "up"
+        )
         assert told["shops"][0]["counted"] == told_of_orders(sold, 0, "the crash")
         assert told["shops"][0]["outcome"] == "repaired"
         await story.act(0, "server", "kill")

@@ -58,6 +58,26 @@ try {
 }
 """
 
+LATE_ANSWER = """
+const { Servers } = await load("servers");
+const [hasLied] = given;
+sessionStorage.clear();
+const shown = [];
+const all = ["a", "b"].map((name) => ({ name, url: name }));
+const servers = new Servers(all, (words) => shown.push(Boolean(words)));
+servers.demote(all[0], hasLied);
+await servers.watch(all[1], Promise.resolve());
+await servers.watch(all[0], Promise.resolve());
+return shown;
+"""
+
+
+def test_a_node_is_reported_as_out_of_order_only_until_it_responds(
+    in_modules: Callable[..., Any],
+) -> None:
+    assert in_modules(LATE_ANSWER, False) == [True, False]
+    assert in_modules(LATE_ANSWER, True) == [True], "a lie is not forgotten"
+
 
 def test_the_shelf_is_one_request_unless_it_has_grown(
     in_modules: Callable[..., Any],

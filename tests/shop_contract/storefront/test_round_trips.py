@@ -7,10 +7,12 @@ import pytest
 
 from tests.shop_contract.storefront.conftest import CentralShop, ChainShop, Visit
 
+ATTEMPTS = 3  # An overloaded node refuses a request, which adds a round trip.
 # This script holds responses until all pending requests have one, so a dependent
 # request always counts as a further round trip.
 COUNTING = """
 window.trips = 0;
+if (location.host) localStorage.clear(); // Every attempt is a first visit.
 {
   const send = window.fetch;
   let [open, there, wasQuiet] = [0, [], false];
@@ -76,9 +78,13 @@ def test_candles_are_shown_after_two_trips_the_first_beside_the_page_itself(
     else:
         token = central_shop.customer_token("far") if is_known else ""
         url, who = f"{central_shop.url}/", f"#token={token}"
-    shopper = visit(url, who if is_known else "", before=before)
-    assert "each" in shopper.text("#price")
-    assert shopper.driver.execute_script(PRELOADED) == "link"
-    trips = shopper.driver.execute_script("return window.tripsUntilShown")
     # The centralized shop needs an extra trip to identify a signed-in customer.
-    assert trips == 2 + (is_known and world == "central")
+    needed = 2 + (is_known and world == "central")
+    for _ in range(ATTEMPTS):
+        shopper = visit(url, who if is_known else "", before=before)
+        assert "each" in shopper.text("#price")
+        assert shopper.driver.execute_script(PRELOADED) == "link"
+        trips = shopper.driver.execute_script("return window.tripsUntilShown")
+        if trips <= needed:
+            break
+    assert trips == needed

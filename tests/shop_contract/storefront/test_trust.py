@@ -37,7 +37,7 @@ def test_another_shop_than_the_known_one_is_not_opened_unasked(
     shopper.wait_for("h1[data-view='another-shop']")
     assert ANOTHER in shopper.text("#main")
     shopper.click("#known-shop")
-    assert shopper.wait_for("#price").text.startswith("€")
+    assert shopper.text("#price").startswith("€")
 
 
 def test_a_link_to_another_chain_opens_nothing(
@@ -67,7 +67,7 @@ def test_the_whole_shop_is_one_file(
         shopper.expect_outage()
         moved = attribute(shopper, "#moved", "title")
         assert moved.index(names[0]) < moved.index(names[1])
-        assert shopper.text("#moved")
+        shopper.wait_for("#moved:not(:empty)")
         shopper.type("#address", "12 Tallow Lane")
         shopper.click("#buy")
         notice(shopper, "placed")

@@ -171,7 +171,7 @@ function turn(number) {
 }
 
 function next() {
-  if (isActing) return; // Moving on now would skip the action's explanation.
+  if (isActing && !killed) return; // Moving on now would skip the action's explanation.
   if (killed && !isExplained) explain();
   else if (!isLastScene()) turn(scene + 1);
   else go(onTheWay(1));

@@ -20,13 +20,14 @@ export class Servers {
   #resting = new Map(); // By URL: until when the server counts as down.
   #first;
   #named; // The server that the page last reported as the current one.
+  #reported = new Map(); // By server that the page reports as out of order: whether it has lied.
   #moved;
   #usual = wayHere(); // The moving average of the fastest response, in milliseconds.
   #took = new Map(); // By URL: the latency of the last request that went to all servers.
 
   // `all` is [{name, url}], the preferred one first unless this tab has switched to another.
   // `moved(words, names)` reports a switch, for shoppers and with the servers' names. Both are
-  // empty when the first server is used again.
+  // empty when the first server is used again, or when the silent servers respond after all.
   constructor(all, moved) {
     const preferred = all.find(({ url }) => url === inTab.get(PREFERRED)) ?? all[0];
     this.all = [preferred, ...all.filter((server) => server !== preferred)];
@@ -83,13 +84,22 @@ export class Servers {
     };
     const timer = setTimeout(rest, this.patience(silence));
     try {
-      return await answer;
+      const found = await answer;
+      this.#heardFrom(server);
+      return found;
     } catch (error) {
       if (error instanceof NoAnswer) rest();
       throw error;
     } finally {
       clearTimeout(timer);
     }
+  }
+
+  // Withdraws the report about a server that was only slow, or that is back.
+  #heardFrom(server) {
+    if (this.#reported.get(server) !== false) return;
+    this.#reported.delete(server);
+    if (!this.#reported.size) this.#moved("", "");
   }
 
   // Moves a server to the back of the list, if there are others.
@@ -102,7 +112,9 @@ export class Servers {
     const [next] = others;
     this.#named = next;
     const why = hasLied ? "sent a response that it cannot prove" : "does not answer";
-    if (next === this.#first) this.#moved("", "");
+    if (next === this.#first) this.#reported.clear();
+    else this.#reported.set(server, hasLied);
+    if (!this.#reported.size) this.#moved("", "");
     else this.#moved(MOVED, `${server.name} ${why}: ${next.name} is used now`);
   }
 }

@@ -35,7 +35,7 @@ export async function boardView(app) {
   const title = heading("board", "The shop's board");
   if (!account) return [title, signInFirst(app)];
   if (!account.roles.length) {
-    const words = "This is for the owner, the moulder and the courier.";
+    const words = "This page is only for the shop's owner, moulders and couriers.";
     return [title, h("p", { class: "notice", id: "staff-only" }, words)];
   }
   const isOwner = account.roles.includes("owner");
