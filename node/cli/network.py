@@ -357,7 +357,7 @@ def _warn_if_slow(place: "NodePlace") -> None:
 
     remark = slowness(load_config(place.directory, environment={}).executor.kind)
     if remark:
-        print(f"The nodes run on py-evm: {remark}.", file=sys.stderr)
+        print(f"The nodes use py-evm, but {remark}.", file=sys.stderr)
 
 
 def run_down(arguments: argparse.Namespace) -> int:
@@ -453,6 +453,12 @@ OPERATIONS = {
     "resume": "resume a paused component",
     "restart": "start a stopped component, or restart a running one",
 }
+FAULT_RESULTS = {
+    "kill": "killed {name}; it stays down until you run `{fault} restart {name}`",
+    "pause": "paused {name} until you run `{fault} resume {name}`",
+    "resume": "resumed {name}",
+    "restart": "restarted {name}; it may need a few seconds to catch up",
+}
 ANSWER_TIMEOUT_S = 120.0
 """Seconds to wait for the supervisor's response. The timeout is long because a
 restarted database may have to run crash recovery first.
@@ -503,5 +509,6 @@ def run_fault(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json({"op": op, "component": name})
     else:
-        print(f"{op}: {name}")
+        fault = f"chandlery fault {quote(str(arguments.directory))}"
+        print(FAULT_RESULTS[op].format(name=name, fault=fault))
     return 0

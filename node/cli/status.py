@@ -219,11 +219,8 @@ def _examine(directory: Path) -> tuple[list[str], list[str]]:
         try:
             status = status_of(place.rpc_url, place.directory)
         except NoAnswer:
-            log = place.directory / "logs/node.log"
-            faults.append(
-                f"{place.name} does not answer at {place.rpc_url}: start it with "
-                f"`{_start_command(place)}`, and see {log} for why it stopped"
-            )
+            remedy = _remedy_for_silence(place)
+            faults.append(f"{place.name} does not answer at {place.rpc_url}: {remedy}")
         else:
             found.append((place, network_status(status, place.rpc_url)))
     if found:
@@ -249,15 +246,30 @@ def _running_nodes_advice(directory: Path) -> str:
     return f"`chandlery network status {quote(str(directory))}` shows which nodes run"
 
 
-def _start_command(place: "NodePlace") -> str:
-    """Return the command that starts a stopped node of a local network."""
-    from chandlery.node.networks.supervisor import is_running
+def _remedy_for_silence(place: "NodePlace") -> str:
+    """Return advice for a node of a local network that does not respond."""
+    from chandlery.common.processes.control import (
+        CONTROL_SOCKET,
+        ControlError,
+        call_control,
+    )
 
-    network = place.directory.parent
+    network, log = place.directory.parent, place.directory / "logs/node.log"
     where = quote(str(network))
-    if is_running(network):
-        return f"chandlery fault {where} restart {place.name}"
-    return f"chandlery network up {where}"
+    try:
+        rows = call_control(network / CONTROL_SOCKET, "list")["components"]
+    except ControlError:
+        command = f"chandlery start {quote(str(place.directory))}"
+        if (network / "descriptor.json").exists():
+            command = f"chandlery network up {where}"
+    else:
+        state = next((row["state"] for row in rows if row["name"] == place.name), "")
+        if state == "paused":
+            return f"it is paused; run `chandlery fault {where} resume {place.name}`"
+        if state in {"starting", "running"}:
+            return f"its process runs and may still be starting; see {log}"
+        command = f"chandlery fault {where} restart {place.name}"
+    return f"start it with `{command}`, and see {log} for why it stopped"
 
 
 def _with_node_names(sentence: str, places: "list[NodePlace]") -> str:

@@ -190,7 +190,9 @@ def slowness(kind: str) -> str:
     """
     if kind != "auto" or choose(kind) == "native":
         return ""
-    return f"plain Python; for one many times faster, {how_to_get_native()}"
+    return (
+        f"the native executor is several times faster; to get it, {how_to_get_native()}"
+    )
 
 
 def _open(

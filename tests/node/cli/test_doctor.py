@@ -78,6 +78,32 @@ def test_a_folder_of_a_network_is_examined_node_by_node(
     assert mentions(lines[2], "node1:", "1 double signature")
 
 
+@pytest.mark.parametrize(
+    ("state", "advice"),
+    [("dead", "restart node2"), ("paused", "resume node2"), ("running", "starting")],
+)
+def test_the_advice_for_a_silent_node_depends_on_its_process(
+    places, node, capsys, monkeypatch, state, advice
+):
+    listed = {"components": [{"name": "node2", "state": state}]}
+    monkeypatch.setattr(
+        "chandlery.common.processes.control.call_control", lambda *_: listed
+    )
+    node.status = well()
+    assert main(["doctor", str(places[0].directory.parent)]) == 1
+    assert advice in capsys.readouterr().out.splitlines()[0]
+
+
+def test_a_stopped_node_outside_a_local_network_is_started_alone(
+    places: list[NodePlace], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["doctor", str(places[1].directory)]) == 1
+    assert "chandlery network up" in capsys.readouterr().out
+    alone = places[1].directory.rename(tmp_path / "me")
+    assert main(["doctor", str(alone)]) == 1
+    assert f"chandlery start {alone}" in capsys.readouterr().out
+
+
 def test_a_healthy_follower_is_no_error(
     places: list[NodePlace], node: Answering, capsys: pytest.CaptureFixture[str]
 ) -> None:
