@@ -48,6 +48,7 @@ from chandlery.bench.report.headline import trial_line
 from chandlery.bench.results.descriptor import DETECTION
 from chandlery.bench.results.folder import (
     ELSEWHERE,
+    HEAL_FAILED,
     IN_CLUSTER,
     MANIFEST,
     PROBE,
@@ -59,7 +60,7 @@ from chandlery.bench.results.folder import (
     write_json,
 )
 from chandlery.bench.targets.launch import Running
-from chandlery.bench.targets.remote import make_launcher
+from chandlery.bench.targets.remote import make_launcher, with_declared
 from chandlery.bench.targets.spec import (
     TargetSpec,
     components_of,
@@ -161,7 +162,7 @@ def fault_cells(
         for spec in specs:
             faults = faults_for(scenario, spec.name, name)
             roles = set(roles_of([components_of(spec)]))
-            is_hit = any(fault.site or roles & set(fault.roles) for fault in faults)
+            is_hit = any(f.site or f.inject or roles & set(f.roles) for f in faults)
             if is_hit and _spec_for(spec, faults) is not None:
                 cells.append(Cell(spec.name, load, 1, True, cell_seed))
     return cells
@@ -617,10 +618,14 @@ class Campaign:
                     await run_trial(plan)
             seconds = time.monotonic() - began_s
             self._pace.took(cell.target, scenario.phases.load_s, seconds)
-            result = analyse_trial(read_trial(folder), scenario, state.last_trial)
+            raw = read_trial(folder)
+            result = analyse_trial(raw, scenario, state.last_trial)
             state.note(result)
             why = "; ".join(gate.sentence for gate in result.gates if not gate.holds)
             self._terminal.say(f"INVALID: {why}" if why else trial_line(result))
+            if raw.reasons(HEAL_FAILED):
+                state.facts["missing"] = "its fault may not be healed"
+                save_target(self._folder, state)
             if self._sweeps_after(cell, result):
                 self._say_pace(f"{cell.target}, load sweep", self._left_s())
                 with self.beside.frozen():
@@ -650,13 +655,16 @@ class Campaign:
         kinds = {fault.kind for fault in faults}
         # Decide from the whole scenario whether network faults are needed. All trials
         # then use the same cgroup setup, even those without network faults.
-        cuts_links = any(f.kind in LINK_FAULTS for f in self._scenario.faults)
+        cuts_links = any(
+            f.kind in LINK_FAULTS and not f.inject for f in self._scenario.faults
+        )
         sites = self._scenario.sites
         spec = _spec_for(state.spec, faults) or state.spec
+        declared = with_declared(spec, self._scenario.externals)
         launcher = (
             ClusterLauncher(self.cluster, spec, state.spec.name, log_folder, cuts_links)
             if self.cluster is not None and not spec.is_remote
-            else make_launcher(spec, log_folder, kinds, cuts_links, sites)
+            else make_launcher(declared, log_folder, kinds, cuts_links, sites)
         )
         self._terminal("starting")
         began_s = time.monotonic()

@@ -201,7 +201,12 @@ def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
         help="output directory for the page and its data",
     )
     page.set_defaults(run=_by("runs", "publish"))
-    again = commands.add_parser("reproduce", help="repeat a run from its manifest")
+    _reproduce_arguments(
+        commands.add_parser("reproduce", help="repeat a run from its manifest")
+    )
+
+
+def _reproduce_arguments(again: argparse.ArgumentParser) -> None:
     again.add_argument(
         "manifest", type=Path, help="a run's manifest.json, or its directory"
     )
@@ -216,6 +221,12 @@ def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
         "generators",
     )
     _cluster_argument(again)
+    again.add_argument(
+        "--scenario",
+        metavar="FILE",
+        help="the scenario file whose inject and heal commands may run, if the run had "
+        "such commands",
+    )
     again.add_argument("--json", action="store_true", help="print the results as JSON")
     again.set_defaults(run=_by("compare", "reproduce"))
 

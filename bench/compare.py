@@ -36,6 +36,11 @@ from chandlery.bench.errors import (
     nearest,
     reading,
 )
+from chandlery.bench.faults.commands import (
+    command_errors,
+    with_commands,
+    without_commands,
+)
 from chandlery.bench.live.server import shown_live
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.load.generator import calibrate
@@ -101,7 +106,7 @@ def run(arguments: argparse.Namespace) -> int:
     crew = worker_settings(arguments.generators, arguments.workers, cluster)
     if getattr(arguments, "resume", None) is not None:
         _check_is_same(arguments)
-        going_on = resume(arguments.resume, terminal, crew)
+        going_on = resume(arguments.resume, terminal, crew, _named(arguments))
         return measure_and_report(going_on, arguments.resume, arguments.json)
     path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
     sites = getattr(arguments, "sites", "")
@@ -158,6 +163,15 @@ def with_cluster(request: "Request", terminal: Terminal) -> "Request":
     specs = parse_targets(tuple(request.targets))
     plan = run_loop(preflight(crew, scenario, specs, terminal))
     return dataclasses.replace(request, cluster=plan)
+
+
+def _named(arguments: argparse.Namespace) -> Scenario | None:
+    """Return the scenario that the user named for a stored run, if any."""
+    if arguments.scenario is None:
+        return None
+    return load_scenario(
+        find_scenario(arguments.scenario), getattr(arguments, "sites", "")
+    )
 
 
 def _check_generators(crew: WorkerSettings | None, places: int) -> None:
@@ -220,8 +234,7 @@ def _check_is_same(arguments: argparse.Namespace) -> None:
         "--seed": (arguments.seed, manifest.get("seed")),
         "--accounts": (arguments.accounts or None, manifest.get("accounts")),
     }
-    if arguments.scenario is not None:
-        named = load_scenario(find_scenario(arguments.scenario), cities)
+    if (named := _named(arguments)) is not None:
         named = without_secrets(named, parse_targets(named.targets))
         with reading():
             asked["--scenario"] = (named.source, read_text(run / SCENARIO))
@@ -252,7 +265,10 @@ def reproduce(arguments: argparse.Namespace) -> int:
     about = conditions({k: manifest[k] for k in now}, now)
     terminal = Terminal()
     terminal.say(headed("This differs from then in", about, "nothing recorded").strip())
-    scenario = parse_scenario(source, "manifest's scenario")
+    stored = parse_scenario(source, "manifest's scenario")
+    if arguments.scenario and not any(fault.inject for fault in stored.faults):
+        raise BenchError("--scenario is for runs whose faults had shell commands")
+    scenario = with_commands(stored, _named(arguments))
     request = Request(
         scenario,
         texts,
@@ -331,12 +347,16 @@ async def run_all(
 
 
 async def resume(
-    path: Path, terminal: Terminal, crew: WorkerSettings | None = None
+    path: Path,
+    terminal: Terminal,
+    crew: WorkerSettings | None = None,
+    named: Scenario | None = None,
 ) -> RunFolder:
     """Resume an interrupted run. If the run uses remote load generators, `crew` gives
-    their current address.
+    their current address. If its faults have shell commands, `named` supplies them.
     """
-    folder, scenario, manifest = open_again(path)
+    folder, stored, manifest = open_again(path)
+    scenario = with_commands(stored, named)
     specs = specs_of(path, Fields(manifest, MANIFEST))
     specs = with_accounts(specs, manifest.get("accounts", ""))
     settings = restored_settings(manifest.get("generators"), crew)
@@ -403,7 +423,8 @@ def new_manifest(
 
 
 def without_secrets(scenario: Scenario, specs: list[TargetSpec]) -> Scenario:
-    """Return the scenario with the secrets in its targets' URLs hidden, for storage."""
+    """Return the scenario without its commands and its URLs' secrets, for storage."""
+    scenario = without_commands(scenario)
     source = scenario.source
     for spec in specs:
         source = source.replace(spec.text, spec.shown)
@@ -492,7 +513,9 @@ def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[
     for text in texts:
         with problems.collected("targets"):
             specs.append(parse_target(text))
-    is_whole = not problems.lines
+    if is_whole := not problems.lines:
+        external = [spec.name for spec in specs if spec.is_remote]
+        problems.lines += command_errors(scenario, external, where)
     faults = _fault_problems(scenario, specs, where, is_whole).lines
     return [*problems.lines, *faults, *placing.errors_of(scenario.hosts or (), where)]
 
@@ -516,6 +539,8 @@ def _fault_problems(
         return problems
     parts = {spec.name: components_of(spec) for spec in specs}
     for number, fault in enumerate(scenario.faults):
+        if fault.inject:
+            continue  # A command needs no component.
         place = f"{where}.fault[{number}]"
         with problems.collected("fault"):
             for spec in specs:
@@ -580,5 +605,5 @@ def _check_reach(
     if fault.targets:
         raise BenchError(
             f"{place}.targets: nothing can be broken in {', '.join(meant)}, which is "
-            "known by its URL alone; name its descriptor.json"
+            "known by its URL alone; give the fault 'inject' and 'heal' commands"
         )

@@ -259,6 +259,7 @@ def _texts(row: Row) -> list[str]:
 
 
 NOT_AVAILABLE = "n/a"
+NOT_MEASURED = "not measured"
 FIGURE_NAMES = {
     "place_order_latency_ms": "order latency",
     "browse_latency_ms": "catalogue read latency",

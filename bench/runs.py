@@ -364,6 +364,9 @@ def _no_worse(result: RunResult, earlier: RunResult) -> list[Condition]:
         if condition.holds is not None or difference.metric.name in primary
     ]
     for target in result.targets:
+        if target.unmetered and "cpu_ms_per_order" in declared:
+            name, detail = f"{target.name} no worse: cpu_ms_per_order", "not measured"
+            conditions.append(Condition(name, None, detail, Exit.INVALID_MEASUREMENT))
         if not any(difference.target == target.name for difference in found):
             conditions.append(
                 Condition(

@@ -11,6 +11,7 @@ and still runs the audit.
 import asyncio
 import hashlib
 import secrets
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -29,6 +30,7 @@ from chandlery.bench.clients.control import (
 )
 from chandlery.bench.clients.interface import Adapter, Operation, Progress
 from chandlery.bench.errors import BenchError
+from chandlery.bench.faults import commands
 from chandlery.bench.faults.cgroups import no_cgroups
 from chandlery.bench.faults.injector import (
     DISK_FULL,
@@ -41,9 +43,12 @@ from chandlery.bench.load.workers import Assignment, PoolLoad, WorkerPool, clien
 from chandlery.bench.results.descriptor import PLACE, PRIMARY, STANDBY
 from chandlery.bench.results.folder import (
     AUDIT,
+    BY_COMMAND,
     COMPONENTS,
+    HEAL_FAILED,
     HISTORY,
     IDLE_CORES,
+    INJECT_FAILED,
     LAG,
     NS_PER_S,
     OBSERVATIONS,
@@ -196,7 +201,8 @@ async def _load_of(
         return Generator(plan.scenario, adapter, visits)
     files = client_files(plan.running.folder)
     descriptor, distances = plan.running.descriptor, plan.running.distances
-    share = Assignment(plan.scenario, plan.seed, designs, descriptor, files)
+    scenario = commands.without_commands(plan.scenario)
+    share = Assignment(scenario, plan.seed, designs, descriptor, files)
     if distances is not None:
         places = range(len(distances.sites))
         entrances = [await distances.entrances(descriptor, site) for site in places]
@@ -263,6 +269,8 @@ async def _last_look(session: Session) -> None:
 
 async def _store_audit(session: Session) -> str | None:
     """Read back the target's orders and save them. Return the error text on failure."""
+    if any(line["event"] == HEAL_FAILED for line in session.happened):
+        return "the fault was not healed"
     try:
         audit = await session.audit()
     except (BenchError, OSError) as error:
@@ -422,6 +430,7 @@ class FaultSchedule:
         self._control = session.control()
         self._dead: dict[str, Fault] = {}  # the fault that killed each component
         self._is_over = asyncio.Event()
+        self._commands = 0  # the number of faults that commands have injected so far
 
     async def run(self, faults: Sequence[Fault], phases: Phases, seed: int = 0) -> None:
         """Inject all faults at their times; returns when the last one is over."""
@@ -465,11 +474,14 @@ class FaultSchedule:
 
     async def _inject(self, fault: Fault, at_s: float, draw: Random | None) -> None:
         await self._clock.sleep_until(int(at_s * NS_PER_S))
+        if fault.inject:
+            await self._run_commands(fault, at_s)
+            return
         name, role = fault.site, PLACE
         if not name:
             name, role = await self._find(fault.roles, draw)
         if self._control is None or not name:
-            reason = "the target has no control socket"
+            reason = "the target has no control socket, and the fault no inject command"
             if self._control is not None:
                 roles = ", ".join(fault.roles)
                 reason = f"the target has no component with role {roles}"
@@ -495,6 +507,34 @@ class FaultSchedule:
         except BenchError as error:
             self._event("not_run", name, fault, reason=str(error))
 
+    async def _run_commands(self, fault: Fault, at_s: float) -> None:
+        """Inject a fault with its shell command, keep it for its duration, heal it."""
+        self._commands += 1
+        name = BY_COMMAND + f" {self._commands}" * (self._commands > 1)
+
+        def unhealed(reason: str) -> None:
+            self._event(HEAL_FAILED, name, fault, reason=reason)
+            print(f"\nchandlery: heal the target yourself: {reason}", file=sys.stderr)
+
+        self._event("asked", name, fault, role=next(iter(fault.roles), ""))
+        log = self._session.folder / commands.LOG
+        try:
+            async with commands.injected(fault, log, unhealed):
+                self._event("dead", name, fault)
+                await self._lasted(fault, at_s)
+        except commands.CommandFailed as error:
+            self._event("not_run", name, fault, reason=str(error))
+            self._event(INJECT_FAILED, name, fault, reason=str(error))
+        else:
+            self._event("running" if fault.duration_s else "mended", name, fault)
+
+    async def _lasted(self, fault: Fault, at_s: float) -> None:
+        """Wait until it is time to undo a fault that began at `at_s`."""
+        if fault.duration_s is None:
+            await self._is_over.wait()
+        else:
+            await self._clock.sleep_until(int((at_s + fault.duration_s) * NS_PER_S))
+
     async def _kill(self, control: Control, name: str, fault: Fault) -> None:
         self._dead[name] = fault
         stays_s = -1 if fault.duration_s is None else fault.duration_s
@@ -512,10 +552,7 @@ class FaultSchedule:
         injector = self._session.injector(control, reason)
         method = await injector.begin(fault.kind, name)
         self._event("done", name, fault, method=method)
-        if fault.duration_s is None:
-            await self._is_over.wait()
-        else:
-            await self._clock.sleep_until(int((at_s + fault.duration_s) * NS_PER_S))
+        await self._lasted(fault, at_s)
         await injector.undo()
         if fault.kind in ENDS_PROCESSES or fault.kind == "kill":
             try:

@@ -273,10 +273,20 @@ async def _measure_routes(rung: RungClient, seconds: float) -> Costs:
     return found
 
 
+NO_DATABASE = "  CPU time of the external database: not measured"
+
+
+def lacks_database(by_role: Mapping[str, float]) -> bool:
+    """Return whether CPU times lack the database, because it is an external server."""
+    return "web" in by_role and "database" not in by_role
+
+
 def report_routes(costs: Costs) -> list[str]:
     """Format the CPU cost of each route as lines of text."""
     floor = max(1.0, sum(costs[STATIC].values()))
     lines = ["  CPU time per request: route, us on all servers, ratio to a static file"]
+    if lacks_database(costs[STATIC]):
+        lines = [lines[0].replace("all servers", "the web tier"), NO_DATABASE]
     for route, by_role in costs.items():
         total = sum(by_role.values())
         parts = ", ".join(f"{r} {us:.0f}" for r, us in by_role.items() if us >= 1)
@@ -379,6 +389,7 @@ class Measured:
         return sum(servers) / max(1.0, self.cpu_us_per_statement)
 
     def document(self) -> dict[str, Any]:
+        is_partial = lacks_database(self.cpu_us_per_order)
         return {
             "shop_orders_per_s": [round(rate, 1) for rate in self.shop],
             "pgbench_orders_per_s": [round(rate, 1) for rate in self.pgbench],
@@ -387,8 +398,11 @@ class Measured:
             "cpu_us_per_order": {
                 role: round(spent) for role, spent in self.cpu_us_per_order.items()
             },
-            "cpu_us_per_statement": round(self.cpu_us_per_statement),
-            "cpu_ratio": round(self.cpu_ratio, 3),
+            "cpu_us_per_statement": None
+            if is_partial
+            else round(self.cpu_us_per_statement),
+            "cpu_ratio": None if is_partial else round(self.cpu_ratio, 3),
+            **({"not_measured": ["database"]} if is_partial else {}),
         }
 
 
@@ -473,6 +487,10 @@ def report(rung: str, measured: Measured) -> list[str]:
         turns = " ".join(f"{rate:.0f}" for rate in rates)
         return f"  {name:<9}{statistics.median(rates):8.0f} orders/s   runs: {turns}"
 
+    bare = f"; pgbench {measured.cpu_us_per_statement:.0f}"
+    ratio = f"  CPU ratio {measured.cpu_ratio:.2f} (the shop's servers over pgbench's)"
+    if lacks_database(measured.cpu_us_per_order):
+        bare, ratio = "", f"{NO_DATABASE}, so there is no CPU ratio"
     return [
         f"{rung}: {SHOPPERS} closed-loop clients, {DESIGNS} designs, {os.cpu_count()} "
         "cores shared by all processes",
@@ -480,8 +498,8 @@ def report(rung: str, measured: Measured) -> list[str]:
         line("pgbench", measured.pgbench),
         "  CPU time per order, us: "
         + ", ".join(f"{r} {us:.0f}" for r, us in measured.cpu_us_per_order.items())
-        + f"; pgbench {measured.cpu_us_per_statement:.0f}",
-        f"  CPU ratio {measured.cpu_ratio:.2f} (the shop's servers over pgbench's)",
+        + bare,
+        ratio,
         f"  throughput ratio {measured.ratio:.2f} (pgbench over shop); the shop's "
         f"load generator used {measured.generator_cores:.2f} cores",
     ]

@@ -157,7 +157,19 @@ def _configure_manifests(verbs: Verbs) -> None:
         "--domain",
         help="the shop's domain name, for cdn and multi-region (default: shop.test)",
     )
+    _add_benchmark_host(manifests)
     manifests.set_defaults(run=run_manifests)
+
+
+def _add_benchmark_host(manifests: argparse.ArgumentParser) -> None:
+    manifests.add_argument(
+        "--host",
+        action="append",
+        default=[],
+        help="the address at which the benchmark reaches the deployment, for "
+        "descriptor.json (default: 127.0.0.1); for compose, it also publishes the "
+        "token-protected admin port; for kubernetes, repeat it for each public service",
+    )
 
 
 def _configure_upkeep(verbs: Verbs) -> None:
@@ -413,7 +425,9 @@ def run_manifests(arguments: argparse.Namespace) -> int:
         options_for,
         region_addresses,
     )
+    from chandlery.central_baseline.manifests.target import how_to_measure
     from chandlery.central_baseline.manifests.writing import write_manifests
+    from chandlery.common.endpoints import client_host
 
     options = replace(
         options_for(
@@ -428,10 +442,12 @@ def run_manifests(arguments: argparse.Namespace) -> int:
         addresses=region_addresses(arguments.address),
         domain=shop_name(arguments.domain or NAME),
         names=shop_names(arguments.database_name, arguments.database_dsn),
+        hosts=tuple(map(client_host, arguments.host)),
     )
     name = f"manifests-{arguments.rung}-{arguments.format}"
-    for path in write_manifests(options, arguments.format, arguments.out or Path(name)):
-        print(path)
+    paths = write_manifests(options, arguments.format, arguments.out or Path(name))
+    print(*paths, sep="\n", flush=True)
+    print(how_to_measure(options, arguments.format, paths[-1]), file=sys.stderr)
     return 0
 
 

@@ -62,6 +62,22 @@ def endpoint_url(text: str) -> str:
     raise Unreadable(f"invalid endpoint: use a URL like http://{like}{hint}")
 
 
+def client_host(text: str) -> str:
+    """Validate the host name or IP address at which clients reach a server. Raises
+    Unreadable.
+    """
+    host = text.strip().removeprefix("[").removesuffix("]")
+    try:
+        is_host = not ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        is_host = re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}", host) is not None
+    if not is_host:
+        raise Unreadable(
+            "--host: give the host name or IP address that clients use, without a port"
+        )
+    return host
+
+
 def place_of(host: str, port: int) -> str:
     """Format HOST:PORT as in a URL, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

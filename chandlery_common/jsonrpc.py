@@ -16,6 +16,7 @@ from typing import Any
 from chandlery.common.commands import CommandError, Exit
 from chandlery.common.documents import MAX_DEPTH, Unreadable, parse_json
 from chandlery.common.endpoints import VARIABLE, endpoint_url, is_near, open_url, post
+from chandlery.common.rpc_limits import retry_after_s
 from chandlery.common.showing import shown_url
 
 TIMEOUT_S = 10.0
@@ -24,9 +25,19 @@ TOKEN_VARIABLE = "CHANDLERY_RPC_TOKEN"
 
 
 class RpcAnswerError(CommandError):
-    """A JSON-RPC error response, with its code, message and data."""
+    """A JSON-RPC error response, with its code, message and data. `status` is the HTTP
+    status, and `retry_after_s` is the wait that the server asked for, if any.
+    """
 
-    def __init__(self, method: str, error: Any) -> None:
+    def __init__(
+        self,
+        method: str,
+        error: Any,
+        status: int = HTTPStatus.OK,
+        retry_after_s: float | None = None,
+    ) -> None:
+        self.status = status
+        self.retry_after_s = retry_after_s
         said = error if isinstance(error, dict) else {"message": error}
         self.code = said.get("code")
         self.message = str(said.get("message"))
@@ -38,7 +49,8 @@ class NoAnswer(CommandError, ConnectionError):
     """No valid JSON-RPC response was received from the URL.
 
     `reason` is the connection error, if there was one. `status` is the HTTP status, if
-    a server responded with an HTTP error.
+    a server responded with an HTTP error, and `retry_after_s` is the wait that the
+    server asked for, if any.
     """
 
     def __init__(
@@ -48,9 +60,11 @@ class NoAnswer(CommandError, ConnectionError):
         *,
         reason: str = "",
         status: int = 0,
+        retry_after_s: float | None = None,
     ) -> None:
         super().__init__(message, exit_code)
         self.reason = reason
+        self.retry_after_s = retry_after_s
         self.status = status
 
 
@@ -78,24 +92,25 @@ def call(
     body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
     url = endpoint_url(url)
     request = post(url, json.dumps(body).encode())
-    if token is None and (is_near(url) or url == os.environ.get(VARIABLE)):
-        token = os.environ.get(TOKEN_VARIABLE)
-    if token:
+    if token := _token_for(url) if token is None else token:
         request.add_unredirected_header("Authorization", f"Bearer {token}")
-    shown = shown_url(url)
+    shown, status, wait_s = shown_url(url), int(HTTPStatus.OK), None
     try:
         with open_url(request, timeout_s) as response:
             data = response.read(most_bytes + 1)
     except urllib.error.HTTPError as error:
         with error:
             data = error.read(most_bytes + 1)
-        if error.code == HTTPStatus.UNAUTHORIZED:
+        status, wait_s = error.code, retry_after_s(error.headers.get("Retry-After", ""))
+        if status == HTTPStatus.UNAUTHORIZED:
             wanted = f"{shown} requires a token: set {TOKEN_VARIABLE}"
             raise NoAnswer(wanted, Exit.USAGE, status=error.code) from None
         # Hosted nodes may send a JSON-RPC error together with an HTTP error status.
         if b'"error"' not in data:
             refused = f"{shown} answered {error.code} {error.reason}"
-            raise NoAnswer(refused, Exit.USAGE, status=error.code) from None
+            raise NoAnswer(
+                refused, Exit.USAGE, status=status, retry_after_s=wait_s
+            ) from None
     except (urllib.error.URLError, HTTPException, OSError, ValueError) as error:
         reason = str(getattr(error, "reason", error))
         raise NoAnswer(
@@ -107,8 +122,13 @@ def call(
     if not isinstance(answer, dict) or not answer.keys() & {"result", "error"}:
         raise NoAnswer(f"{shown} does not speak JSON-RPC")
     if answer.get("error"):
-        raise RpcAnswerError(method, answer["error"])
+        raise RpcAnswerError(method, answer["error"], status, wait_s)
     return answer.get("result")
+
+
+def _token_for(url: str) -> str | None:
+    is_meant = is_near(url) or url == os.environ.get(VARIABLE)
+    return os.environ.get(TOKEN_VARIABLE) if is_meant else None
 
 
 def _parsed(data: bytes, shown: str, most_bytes: int, depth: int) -> Any:

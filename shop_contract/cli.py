@@ -137,8 +137,28 @@ def _configure_deploy(deploy: argparse.ArgumentParser) -> None:
         "created if missing (default with --network: DIR/delivery.pem)",
     )
     _configure_page_facts(deploy)
+    _configure_limits(deploy)
     deploy.add_argument("--json", action="store_true", help="print one JSON document")
     deploy.set_defaults(run=run_deploy)
+
+
+def _configure_limits(deploy: argparse.ArgumentParser) -> None:
+    deploy.add_argument(
+        "--calls-per-s",
+        type=int,
+        default=0,
+        metavar="N",
+        help="make at most N calls per second (default: wait only when the node "
+        "reports a rate limit)",
+    )
+    deploy.add_argument(
+        "--pending-max",
+        type=int,
+        default=0,
+        metavar="N",
+        help="keep at most N transactions pending (default: wait only when the node "
+        "reports a full pool)",
+    )
 
 
 def _configure_page_facts(deploy: argparse.ArgumentParser) -> None:
@@ -174,6 +194,7 @@ def _rate(text: str) -> dict[str, Any]:
 
 def run_deploy(arguments: argparse.Namespace) -> int:
     """Deploy and open the shop, and print its address."""
+    from chandlery.common.rpc_limits import PATIENCE_S
     from chandlery.shop_contract.deploy import (
         Opening,
         deploy_shop,
@@ -191,7 +212,12 @@ def run_deploy(arguments: argparse.Namespace) -> int:
         delivery_key=_delivery_key(arguments),
     )
     report = _silent if arguments.json else _progress
-    deployment = deploy_shop(JsonRpc(_endpoint(arguments)), owner, opening, report)
+    rpc = JsonRpc(
+        _endpoint(arguments), patience_s=PATIENCE_S, calls_per_s=arguments.calls_per_s
+    )
+    deployment = deploy_shop(
+        rpc, owner, opening, report, pending_max=arguments.pending_max
+    )
     if arguments.network is not None:
         told = ("rate", "contact", "delivery_days")
         facts = {name: found for name in told if (found := getattr(arguments, name))}

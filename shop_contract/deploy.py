@@ -89,12 +89,17 @@ def deploy_shop(
     opening: Opening,
     report: Report,
     timeout_s: float = 60.0,
+    pending_max: int = 0,
 ) -> Deployment:
-    """Deploy and set up a shop. Raises ShopError, which says which step failed."""
+    """Deploy and set up a shop. Raises ShopError, which says which step failed. If
+    `pending_max` is set, at most that many transactions are pending at a time.
+    """
     sender = Sender(rpc, owner, timeout_s)
     report(f"deploying the contract as {owner.address} on chain {sender.chain_id}")
     try:
-        created = sender.receipt(sender.send(b"", creation_code(rpc), DEPLOY_GAS))
+        code = creation_code(rpc)
+        gas = sender.gas_for(b"", code, DEPLOY_GAS)
+        created = sender.receipt(sender.send(b"", code, gas))
     except RpcRefusal as refusal:
         if "insufficient funds" not in str(refusal):
             raise
@@ -107,8 +112,7 @@ def deploy_shop(
     report(f"opening the shop at {address}: {len(calls)} transactions")
     try:
         contract = to_canonical_address(address)
-        hashes = [sender.send(contract, call, gas) for call, gas in calls]
-        receipts = [created, *map(sender.receipt, hashes)]
+        receipts = [created, *_set_up(sender, contract, calls, pending_max)]
     except ShopError as error:
         raise ShopError(
             f"the contract at {address} is deployed but not fully set up: {error}. "
@@ -122,6 +126,24 @@ def deploy_shop(
         transactions=len(receipts),
         gas_used=sum(int(receipt["gasUsed"], 16) for receipt in receipts),
     )
+
+
+def _set_up(
+    sender: "Sender", shop: bytes, calls: list[tuple[bytes, int]], pending_max: int
+) -> Iterator[dict[str, Any]]:
+    """Send the setup calls, each as (call data, gas limit), and yield the receipts."""
+    if sender.gas_for(shop, *calls[0]) > calls[0][1]:
+        # This chain charges more for storage, as `geth --dev` does. A call can only be
+        # estimated once the calls before it have been executed.
+        for call, gas in calls:
+            yield sender.receipt(
+                sender.send(shop, call, sender.gas_for(shop, call, gas))
+            )
+        return
+    size = pending_max if pending_max > 0 else len(calls)
+    for first in range(0, len(calls), size):
+        hashes = [sender.send(shop, *one) for one in calls[first : first + size]]
+        yield from map(sender.receipt, hashes)
 
 
 def creation_code(rpc: JsonRpc) -> bytes:
@@ -156,6 +178,19 @@ class Sender:
         # base fee is therefore enough even after several full blocks.
         most = 2 * int(block["baseFeePerGas"], 16) + tip
         self._fees = {"maxFeePerGas": most, "maxPriorityFeePerGas": tip}
+
+    def gas_for(self, to: bytes, data: bytes, usual: int) -> int:
+        """Return a transaction's usual gas limit, or the node's estimate with a margin
+        if that limit is too low.
+        """
+        request = {"from": self._account.address, "data": f"0x{data.hex()}"}
+        if to:
+            request["to"] = f"0x{to.hex()}"
+        try:
+            needed = quantity(self._rpc, "eth_estimateGas", request)
+        except ShopError:
+            return usual  # Sending the transaction reports what is wrong with it.
+        return usual if needed <= usual else needed + needed // 10
 
     def send(self, to: bytes, data: bytes, gas: int, value: int = 0) -> str:
         """Send a transaction and return its hash. An empty `to` creates a contract."""

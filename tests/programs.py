@@ -16,6 +16,7 @@ import sys
 import venv
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -68,6 +69,10 @@ CONDA = {
     "postgres14": ("postgresql=14.23",),
 }
 """Packages from conda-forge."""
+GO = {"geth": ("github.com/ethereum/go-ethereum/cmd/geth@v1.17.10",)}
+"""Go programs for long tests. They take minutes to build, so they are installed only by
+name: `python -m tests.programs geth`. A copy on PATH, as from conda-forge, also works.
+"""
 UNPACKED = {
     "prometheus": ("prometheus",),
     "pgbouncer": ("pgbouncer", "libc-ares2", "libevent-2.1-7"),
@@ -98,6 +103,8 @@ def require(*names: str) -> None:
             pgbouncer()
         elif name == "postgres14":
             postgres14()
+        elif name == "geth":
+            geth()
         elif name in NPM:
             javascript(name)
         elif name in PYPI:
@@ -122,6 +129,14 @@ def foundry(name: str) -> Path:
     packages = FOLDER / "foundry/node_modules/@foundry-rs"
     found = next(packages.glob(f"{name}-*/bin/{name}"), None) or shutil.which(name)
     return Path(found) if found else lacking(name)
+
+
+def geth() -> Path:
+    """Return the path of geth, or skip the test."""
+    found = shutil.which("geth", path=f"{FOLDER / 'geth/bin'}{os.pathsep}{SYSTEM_PATH}")
+    if found is None:
+        pytest.skip("geth is not here: `python -m tests.programs geth` builds it")
+    return Path(found)
 
 
 def javascript(folder: str) -> tuple[str, Path]:
@@ -195,10 +210,12 @@ def node_for(folder: str) -> str | None:
 
 
 def main(names: Sequence[str] = ()) -> int:
-    """Install everything, or only the named NPM entries. Return 1 on any failure."""
+    """Install everything, or only the named NPM and GO entries. Return 1 on failure."""
     FOLDER.mkdir(exist_ok=True)
     if names:
-        faults = [_fault_of(lambda name=name: _from_npm(name)) for name in names]
+        faults = [
+            _fault_of(partial(_from_go if n in GO else _from_npm, n)) for n in names
+        ]
         sys.stderr.writelines(f"{fault}\n" for fault in faults if fault)
         return int(any(faults))
     steps: list[Callable[[], None]] = [_all_of_debian]
@@ -287,6 +304,11 @@ def _from_conda(name: str) -> None:
         _run("micromamba", "create", "--yes", *where, *CONDA[name])
 
     _once(name, CONDA[name], install)
+
+
+def _from_go(name: str) -> None:
+    where = ("env", f"GOBIN={FOLDER / name / 'bin'}", "CGO_ENABLED=0")
+    _once(name, GO[name], lambda: _run(*where, "go", "install", *GO[name]))
 
 
 def _once(name: str, packages: Sequence[str], install: Callable[[], None]) -> None:

@@ -51,6 +51,7 @@ BENCH_ROOMS = {
     "former": 0,
     "errors": 0,
     "cli": 1,
+    "declared": 1,
     "document": 1,
     "sites": 1,
     "results": 2,

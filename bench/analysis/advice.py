@@ -9,7 +9,8 @@ The criteria apply in this order, whatever the order of the arguments:
 2. Trust. Only the reader knows whether a single operator can be trusted, so both cases
    are decided. With a trusted operator, all remaining targets are compared. Without
    one, only chains that tolerate a Byzantine validator qualify, and chains whose
-   clients verify responses come first.
+   clients verify responses come first. A chain whose validators are unknown is neither
+   recommended nor ruled out for that case.
 3. Failure tolerance. After a component fails permanently, it is best to keep serving,
    worse to lose some buyers, and worst to stay down. A chain beats a centralized shop
    here only if the centralized shop stays down, because faster failover does not need
@@ -20,6 +21,7 @@ The criteria apply in this order, whatever the order of the arguments:
 Each step eliminates only targets that are shown to be worse than another target. If
 several targets remain, the result says that the run cannot distinguish them. If one of
 them is a chain that looks no slower and no more expensive, that chain is recommended.
+A CPU time that was not measured never counts in a chain's favour.
 """
 
 from collections.abc import Callable, Sequence
@@ -31,7 +33,9 @@ from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult, values_of
 from chandlery.bench.analysis.statistics import TRIALS_MIN, Finding, compare
 from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.declared import BFT
 from chandlery.bench.results.descriptor import PLACE, Descriptor
+from chandlery.bench.results.folder import BY_COMMAND
 from chandlery.bench.workload.scenario import loads_of
 
 CLEAR_RATIO_MIN = 2.0
@@ -82,6 +86,13 @@ class Standing:
     cpu_ms: tuple[float, ...] = ()
     is_death_invalid: bool = False
     """Whether every trial that injected a fault into this target was invalid."""
+    is_trust_unknown: bool = False
+    is_unmetered: bool = False
+
+    @property
+    def may_survive_a_liar(self) -> bool:
+        """Whether the target tolerates a Byzantine validator, or that is unknown."""
+        return self.survives_a_liar or self.is_trust_unknown
 
 
 class Case(Enum):
@@ -90,6 +101,7 @@ class Case(Enum):
     BY_TRUST = "one for those who trust an operator, another for those who do not"
     ONE = "the same for both"
     NO_CHAIN = "nothing speaks for a chain"
+    TRUST_UNKNOWN = "a chain qualifies, but its validators are unknown"
     NONE_HELD = "none held the objective"
     NONE_FIT = "none can be advised"
     UNTOLD = "cannot be told from this run"
@@ -119,7 +131,8 @@ class Advice:
     """The recommendation of a report.
 
     `trusting` is the best choice if a single operator can be trusted, and `shared` is
-    the best choice if not. `untold` lists the targets that lack valid measurements.
+    the best choice if not. `untold` lists the targets that lack valid measurements, or
+    for `Case.TRUST_UNKNOWN` the chains whose validators are unknown.
     """
 
     case: Case
@@ -142,9 +155,13 @@ def advise(standings: Sequence[Standing], margin: float = 1.1) -> Advice:
     if not fit:
         all_missed = all(one.unfit is Unfit.MISSED for one in standings)
         return Advice(Case.NONE_HELD if all_missed else Case.NONE_FIT)
-    if not shared.names:
-        return Advice(Case.NO_CHAIN, trusting)
     left = [one for one in fit if one.name in trusting.names]
+    if not shared.names:
+        if unknown := tuple(sorted(one.name for one in fit if one.is_trust_unknown)):
+            known = tuple(name for name in trusting.names if name not in unknown)
+            best = Choice(known or trusting.names, trusting.beaten)
+            return Advice(Case.TRUST_UNKNOWN, best, untold=unknown)
+        return Advice(Case.NO_CHAIN, trusting)
     others = [one for one in left if not one.survives_a_liar]
     chain = next(one for one in fit if one.name == shared.names[0])
     if len(others) < len(left) and not any(_looks_dearer(chain, o) for o in others):
@@ -155,15 +172,19 @@ def advise(standings: Sequence[Standing], margin: float = 1.1) -> Advice:
 
 def _looks_dearer(one: Standing, other: Standing) -> bool:
     """Return whether `one` has a noticeably higher median latency or CPU time than
-    `other`.
+    `other`, or whether a CPU time is missing for that comparison.
 
     Statistical significance is not required. A run with few trials rarely reaches
     significance, and could then recommend a blockchain that is in fact more expensive.
     """
     pairs = ((one.waits_ms, other.waits_ms), (one.cpu_ms, other.cpu_ms))
-    return any(
-        ours and theirs and median(ours) > NOTICED * median(theirs)
-        for ours, theirs in pairs
+    return (
+        one.is_unmetered
+        or other.is_unmetered
+        or any(
+            ours and theirs and median(ours) > NOTICED * median(theirs)
+            for ours, theirs in pairs
+        )
     )
 
 
@@ -200,7 +221,10 @@ def _choose(
 def _dies_better(one: Standing, other: Standing, _: float) -> bool:
     if one.death is None or other.death is None:
         return False
-    if one.survives_a_liar is not other.survives_a_liar and other.death < Death.CLOSED:
+    if (
+        one.may_survive_a_liar is not other.may_survive_a_liar
+        and other.death < Death.CLOSED
+    ):
         # Failover speed only reflects the configured timeouts. When a blockchain is
         # compared with a centralized shop, a target therefore ranks lower only if it
         # stays down.
@@ -248,6 +272,8 @@ def standing_of(result: RunResult, target: TargetResult) -> Standing:
         waits_ms=tuple(values_of(trials, BY_NAME["order_latency_ms_p50"])),
         cpu_ms=tuple(values_of(trials, BY_NAME["cpu_ms_per_order"])),
         is_death_invalid=bool(hit) and not any(trial.is_valid for trial in hit),
+        is_trust_unknown=descriptor is not None and is_trust_unknown(descriptor),
+        is_unmetered=bool(target.unmetered),
     )
 
 
@@ -264,13 +290,25 @@ def is_chain(result: RunResult, target: TargetResult) -> bool:
 
 
 def validators_of(descriptor: Descriptor) -> int:
-    """Return the number of validators that a descriptor lists."""
+    """Return the number of a target's validators, or 0 if it is unknown."""
+    if descriptor.consensus is not None:
+        return descriptor.consensus.validators
     return sum(component.role == "validator" for component in descriptor.components)
+
+
+def is_trust_unknown(descriptor: Descriptor) -> bool:
+    """Return whether a target is a chain whose validators are unknown."""
+    return descriptor.world == "chain" and not validators_of(descriptor)
+
+
+def is_bft(descriptor: Descriptor) -> bool:
+    """Return whether a chain's consensus protocol is Byzantine fault tolerant."""
+    return descriptor.consensus is None or descriptor.consensus.protocol == BFT
 
 
 def liars_survived(descriptor: Descriptor) -> int:
     """Return how many Byzantine validators a target tolerates: fewer than a third."""
-    return max(0, (validators_of(descriptor) - 1) // 3)
+    return max(0, (validators_of(descriptor) - 1) // 3) if is_bft(descriptor) else 0
 
 
 def is_verified(trial: TrialResult) -> bool:
@@ -370,6 +408,11 @@ def _is_only(
     """
     if descriptor is None:
         return False
+    if fault.component.startswith(BY_COMMAND) and not (
+        fault.role and descriptor.components
+    ):
+        parts = len(descriptor.components), len(descriptor.endpoints)
+        return max(*parts, validators_of(descriptor)) == 1
     if fault.role == PLACE:
         from chandlery.bench.sites import roles_only_in
 

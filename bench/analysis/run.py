@@ -44,10 +44,13 @@ from chandlery.bench.analysis.trial import (
     ComponentCost,
     Cost,
     Gate,
+    LimitHit,
     OperationResult,
     TrialResult,
     analyse_trial,
     gates,
+    hits_of,
+    merged_hits,
 )
 from chandlery.bench.errors import Exit, reading
 from chandlery.bench.results.descriptor import Descriptor, parse_descriptor
@@ -56,6 +59,7 @@ from chandlery.bench.results.folder import (
     MANIFEST,
     NS_PER_S,
     PROBE,
+    SHELF_CPU_MS,
     TRIAL,
     RawTrial,
     Record,
@@ -159,6 +163,7 @@ class ProbeResult:
     given_up_s: float | None
     gates: list[Gate]
     reasons: list[str]
+    limits_hit: list[LimitHit] = field(default_factory=list)
 
     @property
     def sustained(self) -> bool:
@@ -280,6 +285,7 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
         )
         + _growth(first, last)
         + unsent,
+        limits_hit=hits_of(raw),
     )
 
 
@@ -338,6 +344,9 @@ def backlog_ends(
     return median(averages[:third]), median(averages[-third:])
 
 
+EVERYTHING, EXTERNAL_DATABASE = "all components", "the external database"
+
+
 @dataclass(frozen=True, slots=True)
 class TargetResult:
     """One target's results. `missing` is the reason if it could not be measured
@@ -373,6 +382,22 @@ class TargetResult:
     def with_faults(self) -> list[TrialResult]:
         """The trials in which faults were planned."""
         return [trial for trial in self.trials if trial.faults]
+
+    @property
+    def unmetered(self) -> str:
+        """The part of the target whose CPU time and disk writes were not measured:
+        EVERYTHING, EXTERNAL_DATABASE, or "" if there is none.
+        """
+        costs = [trial.cost for trial in self.trials if trial.cost is not None]
+        if self.descriptor is not None and self.trials and not costs:
+            return EVERYTHING
+        return EXTERNAL_DATABASE if any(cost.is_partial for cost in costs) else ""
+
+    @property
+    def limits_hit(self) -> list[LimitHit]:
+        """The target's limits that the load hit, in all trials and probes."""
+        hits = [hit for trial in self.trials for hit in trial.limits_hit]
+        return merged_hits(hits + [hit for p in self.probes for hit in p.limits_hit])
 
     @property
     def knee_probe(self) -> ProbeResult | None:
@@ -467,17 +492,35 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     if not (path / "target.json").exists():
         return TargetResult(name, None, "the run ended before it was started", None, [])
     facts = read_json(path / "target.json")
-    descriptor = facts.get("descriptor")
+    stored = facts.get("descriptor")
+    descriptor = None if stored is None else parse_descriptor(stored, name)
     trials, probes = read_trials(folder, name, scenario)
     trials += _torn(folder, name, scenario, trials)
+    if descriptor is not None and descriptor.has_external_database:
+        trials = [*map(_without_totals, trials)]
     return TargetResult(
         name,
-        None if descriptor is None else parse_descriptor(descriptor, name),
+        descriptor,
         facts.get("missing"),
         facts.get("start_s"),
         trials,
         probes,
         knee_of(settled_rates(probes)),
+    )
+
+
+def _without_totals(trial: TrialResult) -> TrialResult:
+    """Drop the sums over a target's components, because they would lack its external
+    database. The figures of the single components remain.
+    """
+    provisioning = dict(trial.facts.get("provisioning", {}))
+    for total in (IDLE_CORES, SHELF_CPU_MS):
+        provisioning.pop(total, None)
+    return replace(
+        trial,
+        cost=trial.cost and replace(trial.cost, is_partial=True),
+        busy=replace(trial.busy, target_cores=None),
+        facts={**trial.facts, "provisioning": provisioning},
     )
 
 
@@ -624,6 +667,8 @@ RESOURCES = (
     Metric("disk_kb_per_order", "Disk writes per order", "kB", False, _disk),
 )
 """Metrics that reports show for each target, but do not compare between targets."""
+METERED = ("cpu_ms_per_order", *(metric.name for metric in RESOURCES))
+"""The names of the metrics that add up the resource use of all components."""
 BY_NAME = {metric.name: metric for metric in (*METRICS, *RESOURCES)}
 
 

@@ -14,7 +14,7 @@ the target nor the generator used.
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from statistics import median
@@ -36,7 +36,14 @@ from chandlery.bench.analysis.statistics import (
     rank_quantile_ms,
     summarize,
 )
-from chandlery.bench.results.folder import NS_PER_S, RawTrial, Record, chosen
+from chandlery.bench.results.folder import (
+    HEAL_FAILED,
+    INJECT_FAILED,
+    NS_PER_S,
+    RawTrial,
+    Record,
+    chosen,
+)
 from chandlery.bench.workload.scenario import (
     DECLARED,
     HOURS,
@@ -101,14 +108,7 @@ def gates(
     # After a stall, one sample can cover more than a second, so cap CPU use at one
     # core.
     cpu_shares = (min(1.0, line["generator_cpu_ms"] / 1000) for line in seconds)
-    # Extra validity checks, added only if the trial was interrupted or a user injected
-    # faults manually.
-    special = []
-    if raw.by_hand:
-        special.append(Gate("parts touched by hand", raw.by_hand, 0, "times"))
-    if (end_s := raw.facts.get("interrupted_s")) is not None:
-        words = f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
-        special.append(Gate("interruptions", 1, 0, "times", words))
+    special = _disturbances(raw)
     unsent_max = min(limits.dropped_share, UNSENT_SHARE_MAX)
     after = chosen(raw.records, lambda r: r.intended_ns >= phases.fault_at_s * NS_PER_S)
     parts = (measured, after) if phases.after_fault_s else (measured,)
@@ -135,6 +135,23 @@ def gates(
             "of all",
         ),
     ]
+
+
+def _disturbances(raw: RawTrial) -> list[Gate]:
+    """Return the extra validity checks of a trial in which a fault's command failed, a
+    user injected faults manually, or the load was interrupted.
+    """
+    special = []
+    if failed := raw.reasons(INJECT_FAILED) + raw.reasons(HEAL_FAILED):
+        special.append(
+            Gate("failed commands", len(failed), 0, "times", "; ".join(failed))
+        )
+    if raw.by_hand:
+        special.append(Gate("parts touched by hand", raw.by_hand, 0, "times"))
+    if (end_s := raw.facts.get("interrupted_s")) is not None:
+        words = f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
+        special.append(Gate("interruptions", 1, 0, "times", words))
+    return special
 
 
 def _lag_p99_ms(
@@ -218,6 +235,31 @@ def _spent(observations: list[dict[str, Any]], load_s: float) -> float | None:
 
 
 @dataclass(frozen=True, slots=True)
+class LimitHit:
+    """The number of requests of a load that one limit of the target refused, delayed or
+    split, and the first of its messages.
+    """
+
+    limit: str
+    requests: int
+    message: str
+
+
+def merged_hits(hits: Iterable[LimitHit]) -> list[LimitHit]:
+    """Add up the requests that hit the same limit."""
+    found: dict[str, LimitHit] = {}
+    for hit in hits:
+        first = found.get(hit.limit, replace(hit, requests=0))
+        found[hit.limit] = replace(first, requests=first.requests + hit.requests)
+    return list(found.values())
+
+
+def hits_of(raw: RawTrial) -> list[LimitHit]:
+    """Return the limits that a trial's load hit, over all load generators."""
+    return merged_hits(LimitHit(**line) for line in raw.observations if "limit" in line)
+
+
+@dataclass(frozen=True, slots=True)
 class ComponentCost:
     """One component's resource use between two samples, and per order."""
 
@@ -235,12 +277,14 @@ class ComponentCost:
 @dataclass(frozen=True, slots=True)
 class Cost:
     """All components' resource use during the measured phase before any fault.
-    `seconds` is the length of that phase.
+    `seconds` is the length of that phase. `is_partial` means that the target also has
+    an external database, whose use is unknown. There are then no totals per order.
     """
 
     seconds: float
     orders: int
     components: tuple[ComponentCost, ...]
+    is_partial: bool = False
 
     @property
     def cpu_s(self) -> float:
@@ -250,12 +294,14 @@ class Cost:
     @property
     def cpu_ms_per_order(self) -> float | None:
         """The CPU milliseconds per order of all components, or None without orders."""
-        return self.cpu_s * 1000 / self.orders if self.orders else None
+        if self.is_partial or not self.orders:
+            return None
+        return self.cpu_s * 1000 / self.orders
 
     @property
     def written_bytes_per_order(self) -> float | None:
         """The bytes written per order by all components, or None without orders."""
-        if not self.orders:
+        if self.is_partial or not self.orders:
             return None
         return sum(c.written_bytes for c in self.components) / self.orders
 
@@ -352,8 +398,8 @@ def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
     the measured phase before any fault.
     """
     missed = [g for g in gates(raw, measured, phases, USUAL) if not g.holds]
-    # An interrupted trial does not indicate a busy machine, so drop the validity check
-    # for interruptions. It is the only check with a non-empty `words` field.
+    # An interruption or a failed command does not indicate a busy machine. Only those
+    # validity checks have a non-empty `words` field.
     late = tuple(gate for gate in missed if not gate.words)
     full = {
         line["second"]
@@ -508,6 +554,7 @@ class TrialResult:
     failures: list[Failure]
     places: list[PlaceResult] = field(default_factory=list)
     periods: list[Period] = field(default_factory=list)
+    limits_hit: list[LimitHit] = field(default_factory=list)
 
     @property
     def is_valid(self) -> bool:
@@ -577,6 +624,7 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
         failures=failures_of(raw.records, _first_fault_s(raw)),
         places=places_of(raw.records, baseline, scenario, _first_fault_s(raw)),
         periods=_periods(orders, phases) if len(scenario.arrivals) > 1 else [],
+        limits_hit=hits_of(raw),
     )
 
 
@@ -730,9 +778,9 @@ def _share_ok(records: Sequence[Record]) -> float:
 
 def _no_audit(raw: RawTrial) -> list[Check]:
     """Return the check result for a trial whose stored orders were not read back. The
-    check fails, unless the trial was interrupted.
+    check fails, unless the trial was interrupted or its fault was not healed.
     """
     reason = str(raw.facts.get("audit_error") or "no audit was kept")
     # A trial may be interrupted before the stored orders are read back.
-    is_torn = "interrupted_s" in raw.facts
-    return [Check("orders read back", None if is_torn else False, reason)]
+    is_excused = "interrupted_s" in raw.facts or raw.reasons(HEAL_FAILED)
+    return [Check("orders read back", None if is_excused else False, reason)]

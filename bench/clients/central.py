@@ -498,7 +498,10 @@ class CentralAdapter:
                 return await self._http.request(method, url + path, body, headers)
             except RequestFailed as problem:
                 broken = problem
-        raise BenchError(f"no private address of the shop answers: {broken}")
+        raise BenchError(
+            f"no private address of the shop answers: {broken}. The addresses are the "
+            "'urls' in admin.json; for manifests, see `central manifests --host`"
+        )
 
 
 def _ok(operation: Operation, reply: Reply) -> Answer:

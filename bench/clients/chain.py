@@ -45,6 +45,7 @@ from chandlery.bench.clients.nodes import (
     all_reach,
     newest_height,
 )
+from chandlery.bench.declared import Limits
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import Audit, Outcome
 from chandlery.bench.workload.scenario import WRITES, Session, sealed_address
@@ -54,8 +55,11 @@ from chandlery.common.keystore import private_keys
 GATEWAY = "gateway.json"
 PERIOD_S = 1.0
 # Nodes use these error texts for a transaction that they already have.
-DUPLICATE_ERRORS = ("already known", "already imported", "known transaction")
-USED_NONCE = ("nonce too low", "nonce is too low")
+DUPLICATE_ERRORS = (
+    *("already known", "alreadyknown"),
+    *("already imported", "known transaction"),
+)
+USED_NONCE = ("nonce too low", "nonce is too low", "oldnonce")
 PERMANENT_ERRORS = (
     "insufficient funds",
     "intrinsic gas",
@@ -124,18 +128,22 @@ class ChainAdapter:
         client: str,
         gateway: Gateway | None = None,
         asks_first: bool = False,
+        limits: Limits | None = None,
     ) -> None:
         self._asks_first = asks_first
-        self._every = Nodes(urls, client)
-        # Customers' requests go through the verifying proxy, if there is one. The final
-        # check of the orders always queries every node directly.
-        self._nodes = self._every if gateway is None else Nodes([gateway.url], client)
+        direct = Nodes(urls, client, limits)
+        # Customers' requests go through the verifying proxy, if there is one. Setup and
+        # the final check of the orders always query every node directly.
+        self._every = direct.patient()
+        self._nodes = direct if gateway is None else Nodes([gateway.url], client)
+        self._has_gateway = gateway is not None
+        self._hits: list[dict[str, Any]] | None = None
         self.reads = "node" if gateway is None else "proof"
         self._verifying = GatewayMeter(gateway)
         self._components = list(components)
         # Use a separate connection pool for fetching blocks and receipts, so that these
         # requests do not queue behind customers' requests under overload.
-        self._followed = self._nodes.apart()
+        self._followed = self._nodes.apart().patient(is_measured=True)
         self._watcher = Watcher(self._followed)
         self._health = Health(self._followed)
         self._shop = shop
@@ -150,7 +158,7 @@ class ChainAdapter:
     async def open(self) -> None:
         """Connect to the nodes and start watching for new blocks."""
         await self._every.open()
-        if self._nodes is not self._every:
+        if self._has_gateway:
             await self._nodes.open()
         await self._followed.open()
         self._verifying.open()
@@ -163,7 +171,7 @@ class ChainAdapter:
         await self._watcher.close()
         await self._verifying.close()
         await self._followed.close()
-        if self._nodes is not self._every:
+        if self._has_gateway:
             await self._nodes.close()
         await self._every.close()
 
@@ -205,7 +213,7 @@ class ChainAdapter:
             await estimate_place(chain, buyer, call)
         progress("signing the planned orders")
         wallets.sign_plan(plan, WRITES, self._shop.call_of)
-        self._watcher.blocks.clear()
+        self._forget_setup()
         return {
             "accounts": float(customers),
             "transactions_signed": float(wallets.signed_count),
@@ -222,7 +230,18 @@ class ChainAdapter:
         recognises their orders. `accounts` maps each account to its customer number.
         """
         self._customers = dict(accounts)
+        self._forget_setup()
+
+    def _forget_setup(self) -> None:
         self._watcher.blocks.clear()
+        self._nodes.hits.take()
+        self._hits = None
+
+    def _hits_of_load(self) -> list[dict[str, Any]]:
+        """Return the limits that the load hit. The first call ends the counting."""
+        if self._hits is None:
+            self._hits = self._nodes.hits.take()
+        return self._hits
 
     async def perform(self, operation: Operation) -> Answer:
         """Make one attempt at an operation."""
@@ -335,6 +354,7 @@ class ChainAdapter:
         """Compare all nodes at one block height. Then read the orders, money and stock
         from the largest group of nodes that agree.
         """
+        self._hits_of_load()
         height = await audit.read_height(self._every, self._watcher.shown)
         witnesses = await audit.read_witnesses(
             self._every, self._shop, self._components, height
@@ -359,11 +379,12 @@ class ChainAdapter:
 
     def observations(self) -> list[dict[str, Any]]:
         """Return the blocks seen during the load, the number of transactions that had
-        to be signed again, and CPU samples of the verifying proxy.
+        to be signed again, CPU samples of the verifying proxy, and the limits hit.
         """
         anew = 0 if self._wallets is None else self._wallets.signed_anew
         spent = self._verifying.samples
-        return [*self._watcher.blocks, {"signed_anew": anew}, *spent]
+        hits = self._hits_of_load()
+        return [*self._watcher.blocks, {"signed_anew": anew}, *spent, *hits]
 
     def _accounts(self) -> Wallets:
         assert self._wallets is not None, "provision() comes first"
@@ -448,10 +469,13 @@ async def fund(
 ) -> None:
     """Send money to every customer, from the funded accounts in turn."""
     nonces = await nonces_of(chain.nodes, funders)
+    # Some chains charge more than TRANSFER_GAS for a transfer that creates an account.
+    first = Call(wallets.accounts[0].address_bytes, PURSE_WEI, b"", TRANSFER_GAS)
+    await _estimate(chain, "transfer", funders[0], first)
     transfers = []
     for number, customer in enumerate(wallets.accounts):
         funder = number % len(funders)
-        call = Call(customer.address_bytes, PURSE_WEI, b"", TRANSFER_GAS)
+        call = Call(customer.address_bytes, PURSE_WEI, b"", chain.shop.gas["transfer"])
         transfers.append(funders[funder].sign(fees, nonces[funder], call))
         nonces[funder] += 1
     await send_all(chain, transfers, "customers funded", progress)
@@ -498,16 +522,26 @@ async def send_all(
     chain: Chain, transactions: Sequence[Signed], what: str, progress: Progress
 ) -> None:
     """Send transactions and wait until every node has them in a final block. Raises
-    BenchError if one is refused, reverts or times out.
+    BenchError if one is refused, reverts or times out. The senders must take turns in
+    `transactions`.
     """
-    for first in range(0, len(transactions), PROVISION_BATCH):
-        chunk = transactions[first : first + PROVISION_BATCH]
+    senders = len({signed.sender for signed in transactions}) or 1
+    pending = chain.nodes.limits.pending_per_account or PROVISION_BATCH
+    size = min(PROVISION_BATCH, pending * senders)
+    for first in range(0, len(transactions), size):
+        chunk = transactions[first : first + size]
         waiting = [chain.watcher.expect(signed.digest) for signed in chunk]
         calls: list[tuple[str, tuple[Any, ...]]] = [
             ("eth_sendRawTransaction", (signed.raw,)) for signed in chunk
         ]
-        for result in await chain.nodes.batch(0, calls):
-            if isinstance(result, RpcRefusal):
+        for signed, result in zip(
+            chunk, await chain.nodes.batch(0, calls), strict=True
+        ):
+            # A transaction is sent twice if the node cut off its answer to the batch.
+            if isinstance(result, RpcRefusal) and not (
+                _says(str(result).lower(), DUPLICATE_ERRORS)
+                or await chain.watcher.look_up(0, signed.digest)
+            ):
                 raise BenchError(f"the chain refuses a transaction: {result}")
         try:
             async with asyncio.timeout(FINAL_TIMEOUT_S):
@@ -515,7 +549,8 @@ async def send_all(
         except TimeoutError:
             raise BenchError(
                 f"transactions are not final after {FINAL_TIMEOUT_S:g} s; "
-                "does the chain make blocks? See: chandlery doctor"
+                "does the chain make blocks? See: chandlery doctor. If its pool drops "
+                "transactions, declare limits.pending_per_account in the scenario"
             ) from None
         if not all(final.succeeded for final in finals):
             raise BenchError(f"a transaction reverted while {what}")

@@ -44,6 +44,7 @@ from chandlery.bench.results.folder import OrderFact, Witness
 from chandlery.bench.workload.scenario import Session, sealed_address
 from chandlery.common.ethereum import rlp, secp256k1
 from chandlery.common.ethereum.keccak import keccak256
+from chandlery.common.rpc_limits import RATE
 from chandlery.shop_contract.artifact import (
     STATUSES,
     decode_event,
@@ -470,8 +471,9 @@ async def read_orders(
     """
     since, height = blocks
     placed: list[dict[str, Any]] = []
-    for first in range(since, height + 1, LOG_SPAN_BLOCKS):
-        last = min(first + LOG_SPAN_BLOCKS - 1, height)
+    span = nodes.limits.log_blocks or LOG_SPAN_BLOCKS
+    for first in range(since, height + 1, span):
+        last = min(first + span - 1, height)
         logs = await _placed_logs(nodes, shop, first, last)
         placed += [event for log in logs if (event := placed_of(log)) is not None]
     at = hex(height)
@@ -504,8 +506,8 @@ async def _placed_logs(nodes: Nodes, shop: Shop, first: int, last: int) -> list[
     try:
         logs = await nodes.anywhere("eth_getLogs", shop.placed_filter(first, last))
         return list(logs)
-    except RpcRefusal:
-        if first == last:
+    except RpcRefusal as refusal:
+        if first == last or refusal.limit == RATE:
             raise
     middle = (first + last) // 2
     earlier = await _placed_logs(nodes, shop, first, middle)

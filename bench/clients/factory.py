@@ -167,6 +167,7 @@ def make_adapter(
         client,
         read_gateway(folder),
         asks_first,
+        descriptor.limits,
     )
 
 

@@ -26,6 +26,7 @@ import orjson
 from chandlery.bench.clients.interface import Answer
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import Outcome
+from chandlery.common.rpc_limits import retry_after_s
 from chandlery.common.showing import shown_text, shown_url
 
 CONNECTIONS_MAX = 512
@@ -55,8 +56,7 @@ class Reply:
         if self.status not in (429, 503):
             return None
         told = {name.lower(): value for name, value in self.headers.items()}
-        after = told.get("retry-after", "")
-        return float(after) if after.isdecimal() else None
+        return retry_after_s(told.get("retry-after", ""))
 
     @property
     def reason(self) -> str:

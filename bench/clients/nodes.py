@@ -9,9 +9,12 @@ receipts. Blocks are assumed to be final, so a chain that can reorganise needs a
 adapter. Each watched transaction has a future that any number of attempts may await.
 
 A node is polled instead if it has no subscriptions, or no WebSocket at its HTTP address
-(geth uses another port). Polling adds at most HEIGHT_POLL_S to the latency. Receipts
-are requested per block, or one by one from nodes that lack `eth_getBlockReceipts` (geth
-before 1.13, GoQuorum).
+(geth uses another port). Polling adds at most HEIGHT_POLL_S to the latency, or more
+under a rate limit. Receipts are requested per block, or one by one from nodes that lack
+`eth_getBlockReceipts` (geth before 1.13, GoQuorum).
+
+A batch that is too large for a node is split. A rate limit or a full transaction pool
+reaches the caller as a refusal, except that a `patient` client waits and tries again.
 """
 
 import asyncio
@@ -22,15 +25,29 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 from functools import partial
+from http import HTTPStatus
 from typing import Any
 
 import aiohttp
 import orjson
 
-from chandlery.bench.clients.http import HttpClient, RequestFailed
+from chandlery.bench.clients.http import HttpClient, Reply, RequestFailed
+from chandlery.bench.clients.limits import Hits, NodeLimits
+from chandlery.bench.declared import NO_LIMITS, Limits
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import CHECKED_EVERY_S
 from chandlery.bench.workload.scenario import CLIENTS
+from chandlery.common.rpc_limits import (
+    BATCH,
+    PASSING,
+    PATIENCE_S,
+    RATE,
+    TOO_LARGE,
+    TOO_MANY_REQUESTS,
+    Backoff,
+    limit_of,
+)
+from chandlery.common.showing import shown_text
 
 SEND = "eth_sendRawTransaction"
 BATCH_MAX = 40
@@ -54,12 +71,17 @@ CATCH_UP_S_MAX = 120.0
 
 
 class RpcRefusal(BenchError):
-    """A node answered with an error. `code` and `data` as in JSON-RPC."""
+    """A node answered with an error. `code` and `data` as in JSON-RPC. `limit` names
+    the node's limit that caused the error, if one did.
+    """
 
-    def __init__(self, error: dict[str, Any]) -> None:
-        super().__init__(str(error.get("message", error)))
-        self.code = int(error.get("code", 0))
-        self.data = error.get("data")
+    def __init__(self, error: Any, is_log_range: bool = False) -> None:
+        said = error if isinstance(error, dict) else {"message": error}
+        super().__init__(shown_text(str(said.get("message", error))))
+        code = said.get("code")
+        self.code = code if isinstance(code, int) else 0
+        self.data = said.get("data")
+        self.limit = limit_of(self.code, str(self), is_log_range)
 
 
 class Batch(list[tuple[str, tuple[Any, ...]]]):
@@ -81,8 +103,18 @@ class Batch(list[tuple[str, tuple[Any, ...]]]):
 class Nodes:
     """The nodes of a chain, by URL."""
 
-    def __init__(self, urls: Sequence[str], client: str = CLIENTS[0]) -> None:
+    def __init__(
+        self,
+        urls: Sequence[str],
+        client: str = CLIENTS[0],
+        limits: Limits | None = None,
+    ) -> None:
         self.urls = list(urls)
+        self.limits = limits or NO_LIMITS
+        self._limits = [NodeLimits(self.limits) for _ in self.urls]
+        self.hits = Hits()
+        self._patience_s = 0.0
+        self._throttled: set[int] = set()
         self._client = client
         self._http = HttpClient(list(urls), client)
         self._out = [False] * len(self.urls)
@@ -98,6 +130,24 @@ class Nodes:
         found = copy(self)
         found._asked = numbers
         return found
+
+    def patient(self, is_measured: bool = False) -> "Nodes":
+        """Return a copy of this client that waits out rate limits and full transaction
+        pools. The copy shares this client's connections. Its requests count in this
+        client's `hits` only if `is_measured` is set.
+        """
+        found = copy(self)
+        found._patience_s = PATIENCE_S
+        found.hits = self.hits if is_measured else Hits()
+        return found
+
+    def poll_s(self, node: int) -> float:
+        """Return the interval at which to poll a node for new blocks. Polling must not
+        use up the node's rate limit.
+        """
+        if rate := self.limits.calls_per_s:
+            return max(HEIGHT_POLL_S, 1 / (POLL_SHARE * rate))
+        return POLL_S if node in self._throttled else HEIGHT_POLL_S
 
     def apart(self) -> "Nodes":
         """Return a copy of this client with a separate connection pool.
@@ -166,11 +216,10 @@ class Nodes:
 
     async def call(self, node: int, method: str, *params: Any) -> Any:
         """Call a method on one node. Raises RequestFailed or RpcRefusal."""
-        request = _request(0, method, params)
-        answer = await self._post(node, request)
-        if not isinstance(answer, dict):
-            raise RpcRefusal({"message": f"{method} got no JSON-RPC answer"})
-        return _result(answer)
+        [result] = await self._results(node, [_request(0, method, params)], True)
+        if isinstance(result, RpcRefusal):
+            raise result
+        return result
 
     async def batch(
         self, node: int, calls: Sequence[tuple[str, tuple[Any, ...]]]
@@ -180,29 +229,60 @@ class Nodes:
         """
         results: list[Any] = []
         for body in (calls if isinstance(calls, Batch) else Batch(calls)).bodies:
-            answers = await self._post(node, body)
-            if not isinstance(answers, list):
-                raise RpcRefusal({"message": f"a batch was refused: {answers}"})
-            by_id = {answer.get("id"): answer for answer in answers}
-            for number in range(len(body)):
-                try:
-                    results.append(_result(by_id[number]))
-                except RpcRefusal as refusal:
-                    results.append(refusal)
+            results += await self._results(node, body)
         return results
+
+    async def _results(
+        self, node: int, requests: list[dict[str, Any]], is_plain: bool = False
+    ) -> list[Any]:
+        """Return the result or the RpcRefusal of each request. The id of each request
+        must be its index. `is_plain` sends a single request without a batch.
+        """
+        results: list[Any] = [None] * len(requests)
+        limits, left, most = self._limits[node], requests, len(requests)
+        backoff = Backoff(self._patience_s)
+        while left:
+            size = min(most, limits.batch_calls or most)
+            part, left = left[:size], left[size:]
+            if left and part[0] is requests[0]:
+                self.hits.add(BATCH, f"batches were split into {size} calls")
+            is_alone = is_plain or (len(part) == 1 and limits.batch_calls is not None)
+            answer = await self._post(node, part[0] if is_alone else part)
+            again, refusal = _sort_out(part, answer, is_alone, results)
+            if refusal is None or refusal.limit is None:
+                limits.accepted(len(part))
+            elif refusal.limit == BATCH:
+                if not is_alone:
+                    limits.refused(max(2, len(part)))
+                    left = again + left
+            else:
+                self._note_hit(node, refusal)
+                if len(again) < len(part):
+                    backoff = Backoff(self._patience_s)
+                elif refusal.limit == RATE:
+                    # A rate limiter never admits a batch above its burst size.
+                    most = max(1, len(part) // 2)
+                if (wait_s := backoff.wait_s()) is None:
+                    for request in left:
+                        results[request["id"]] = refusal
+                    break
+                await asyncio.sleep(wait_s)
+                left = again + left
+        return results
+
+    def _note_hit(self, node: int, refusal: RpcRefusal) -> None:
+        if refusal.limit in PASSING:
+            self.hits.add(refusal.limit, str(refusal))
+        if refusal.limit == RATE:
+            self._throttled.add(node)
 
     async def send(self, node: int, raws: Sequence[str]) -> list[str | None]:
         """Submit signed transactions to a node. For each one, return None if it was
         accepted, or else the error text in lower case. A single transaction is sent as
         a plain call instead of a batch, as a wallet would send it.
         """
-        try:
-            if len(raws) == 1:
-                answers = [await self.call(node, SEND, *raws)]
-            else:
-                answers = await self.batch(node, [(SEND, (raw,)) for raw in raws])
-        except RpcRefusal as refusal:
-            return [str(refusal).lower()] * len(raws)
+        requests = [_request(n, SEND, (raw,)) for n, raw in enumerate(raws)]
+        answers = await self._results(node, requests, len(raws) == 1)
         return [str(a).lower() if isinstance(a, RpcRefusal) else None for a in answers]
 
     async def anywhere(self, method: str, *params: Any) -> Any:
@@ -217,10 +297,13 @@ class Nodes:
 
     async def _post(self, node: int, body: Any) -> Any:
         """Post a request and return the response body, honouring `Retry-After`."""
-        request = self._http.request
-        if (body[0] if isinstance(body, list) else body)["method"] == SEND:
+        request, calls = self._http.request, body if isinstance(body, list) else [body]
+        if is_write := calls[0]["method"] == SEND:
             request = partial(request, is_write=True)
-        for _ in range(RETURNS_MAX):
+        limits = self._limits[node]
+        for attempt in range(1, RETURNS_MAX + 1):
+            if limits.pace is not None and await limits.wait_for_turn(len(calls)):
+                self.hits.add(RATE, f"{self.limits.calls_per_s} calls/s, as declared")
             try:
                 reply = await request("POST", self.urls[node], body)
             except RequestFailed as broken:
@@ -228,21 +311,83 @@ class Nodes:
                     self.leave_out(node)
                 raise
             self.heard(node)
-            if reply.retry_after_s is None:
+            if reply.status == HTTPStatus.OK and reply.body is not None:
+                return reply.body
+            answer, wait_s = _answer_in(reply, is_write), reply.retry_after_s
+            if wait_s is None or wait_s > PATIENCE_S:
                 break
+            # The caller counts the last refusal.
+            if attempt < RETURNS_MAX:
+                self._note_hit(node, _first_refusal(answer))
             # The jitter keeps clients from retrying at the same moment.
-            await asyncio.sleep(reply.retry_after_s * random.uniform(1, 2))
-        return reply.body
+            await asyncio.sleep(wait_s * random.uniform(1, 2))
+            if attempt > 1 and len(calls) > 1 and self._patience_s:
+                break  # The caller tries a smaller batch.
+        return answer
 
 
 def _request(number: int, method: str, params: Sequence[Any]) -> dict[str, Any]:
     return {"jsonrpc": "2.0", "id": number, "method": method, "params": params}
 
 
-def _result(answer: dict[str, Any]) -> Any:
-    if answer.get("error") is not None:
-        raise RpcRefusal(answer["error"])
-    return answer.get("result")
+def _answer_in(reply: Reply, is_write: bool) -> Any:
+    """Return the JSON-RPC answer in an HTTP error response, or an error object that
+    stands for the HTTP status. Raises RequestFailed if a write may have had an effect.
+    """
+    answers = reply.body if isinstance(reply.body, list) else [reply.body]
+    keys = {key for answer in answers if isinstance(answer, dict) for key in answer}
+    is_limit = reply.status in (TOO_MANY_REQUESTS, TOO_LARGE)
+    if "result" in keys or ("error" in keys and not is_limit):
+        return reply.body
+    message = f"HTTP status {reply.status} without a JSON-RPC answer"
+    if is_write and not (400 <= reply.status < 500 or reply.status == 503):
+        raise RequestFailed(ConnectionError(message), sent=True)
+    if is_limit:
+        message = HTTPStatus(reply.status).phrase
+        message = str(_first_refusal(reply.body)) if "error" in keys else message
+    return {"error": {"code": reply.status, "message": message}}
+
+
+def _first_refusal(answer: Any) -> RpcRefusal:
+    first = answer[0] if isinstance(answer, list) and answer else answer
+    error = first.get("error") if isinstance(first, dict) else None
+    return RpcRefusal(error or "the call got no JSON-RPC answer")
+
+
+def _sort_out(
+    requests: list[dict[str, Any]], answer: Any, is_alone: bool, results: list[Any]
+) -> tuple[list[dict[str, Any]], RpcRefusal | None]:
+    """Store each request's result or refusal in `results`, at the request's id. Return
+    the requests that ran into a limit, and the first of their refusals.
+    """
+    answers = answer if isinstance(answer, list) else []
+    by_id = {one.get("id"): one for one in answers if isinstance(one, dict)}
+    if is_alone and isinstance(answer, dict):
+        by_id = {requests[0]["id"]: answer}
+    again: list[dict[str, Any]] = []
+    for request in requests:
+        own = by_id.get(request["id"])
+        if own is not None and own.get("error") is None:
+            results[request["id"]] = own.get("result")
+            continue
+        if own is None:
+            refusal = _first_refusal(answer)
+        else:
+            refusal = RpcRefusal(own["error"], _is_log_range(request))
+        # A node refuses a large batch with a single error, or answers only its first
+        # calls. An unavailable node refuses a batch of any size.
+        is_cut = not is_alone and (own is None or len(answers) < len(requests))
+        if is_cut and refusal.limit is None and not 500 <= refusal.code < 600:
+            refusal.limit = BATCH
+        results[request["id"]] = refusal
+        if refusal.limit is not None:
+            again.append(request)
+    return again, results[again[0]["id"]] if again else None
+
+
+def _is_log_range(request: dict[str, Any]) -> bool:
+    query = request["params"][0] if request["method"] == "eth_getLogs" else {}
+    return bool(query.get("fromBlock") != query.get("toBlock"))
 
 
 class Health:
@@ -359,6 +504,7 @@ async def _height(nodes: Nodes, node: int) -> int | str:
 
 RECONNECT_S = 0.5
 HEIGHT_POLL_S = 0.02
+POLL_SHARE = 0.2  # the fraction of a declared rate limit that polling may use
 FIRST_NODE_TIMEOUT_S = 30.0
 MESSAGE_BYTES_MAX = 8 << 20
 BLOCKS_BEHIND_MAX = 10_000
@@ -493,7 +639,7 @@ class Watcher:
             if number > self.height:
                 head = await self._block(node, number)
                 await self._on_head(node, head, time.monotonic_ns())
-            await asyncio.sleep(HEIGHT_POLL_S)
+            await asyncio.sleep(self._nodes.poll_s(node))
 
     async def _heads(self, node: int, socket: aiohttp.ClientWebSocketResponse) -> None:
         request = {"jsonrpc": "2.0", "id": 1, "method": "eth_subscribe"}

@@ -98,6 +98,11 @@ def _recommendation(result: RunResult, advice: Advice) -> str:
                 f"With one trusted operator, use {one}; no target that tolerates a "
                 "Byzantine operator qualified in this run."
             )
+        case Case.TRUST_UNKNOWN:
+            return (
+                f"With one trusted operator, use {one}; it is unknown whether "
+                f"{' or '.join(advice.untold)} tolerates a Byzantine operator."
+            )
         case Case.ONE:
             return f"With or without a trusted operator, use {shared}."
         case Case.BY_TRUST:
@@ -130,7 +135,10 @@ def _ratios(result: RunResult, advice: Advice) -> str:
         return ""
     trials = [trial for target in result.measured for trial in target.at(load)]
     rate = number(offered_per_s(trials))
-    return f"At {rate} orders/s, {sides[0]} has {listed(parts)} of {sides[1]}."
+    text = f"At {rate} orders/s, {sides[0]} has {listed(parts)} of {sides[1]}."
+    if any(target.unmetered for target in result.measured if target.name in sides):
+        text += " Their CPU ratio was not measured."
+    return text
 
 
 def verdict(result: RunResult) -> str:

@@ -22,6 +22,7 @@ from chandlery.bench.analysis.run import (
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.document import (
+    NOT_MEASURED,
     Chart,
     Row,
     Table,
@@ -306,8 +307,13 @@ def cost_chart(result: RunResult) -> Chart:
     """Return a chart of the CPU milliseconds per order, by component."""
     first = result.load_names[0]
     costs = {t.name: (t.at(first) or [t.shown])[0].cost for t in result.measured}
-    known = {name: cost for name, cost in costs.items() if cost is not None}
-    sums = [cost.cpu_ms_per_order or 0.0 for cost in known.values()]
+    lacking = {t.name: t.unmetered for t in result.measured if t.unmetered}
+    known = {
+        name: cost.components if cost else ()
+        for name, cost in costs.items()
+        if cost or name in lacking
+    }
+    sums = [sum(p.cpu_ms_per_order or 0.0 for p in parts) for parts in known.values()]
     plot = Plot(
         linear("CPU ms per order", sums),
         Axis("", 0, max(1, len(known)), ()),
@@ -315,9 +321,9 @@ def cost_chart(result: RunResult) -> Chart:
     )
     roles: dict[str, str] = {}
     rows = []
-    for place, (name, cost) in enumerate(known.items()):
+    for place, (name, parts) in enumerate(known.items()):
         top, reached = len(known) - place, 0.0
-        for part in cost.components:
+        for part in parts:
             colour = roles.setdefault(part.role, PALETTE[len(roles) % len(PALETTE)])
             value = part.cpu_ms_per_order or 0.0
             ends = (reached, top - 0.45), (reached + value, top - 0.95)
@@ -326,7 +332,11 @@ def cost_chart(result: RunResult) -> Chart:
             figures = part.cpu_s, part.cpu_ms_per_order, part.written_bytes_per_order
             told = [*map(number, figures), number(part.rss_bytes / 1e6)]
             rows.append([name, part.name, part.role, *told])
-        plot.word((0, top - 0.45), name, dy=-5)
+        label = name
+        if name in lacking:
+            rows.append([name, lacking[name], "", *[NOT_MEASURED] * 4])
+            label += f" ({NOT_MEASURED}: {lacking[name]})"
+        plot.word((0, top - 0.45), label, dy=-5)
     return Chart(
         "CPU per order, by component",
         "CPU time in the baseline of the first trial, including idle CPU and reads, "

@@ -4,10 +4,12 @@ from dataclasses import asdict
 from statistics import median
 from typing import Any
 
+from chandlery.bench.analysis.advice import is_trust_unknown, liars_survived
 from chandlery.bench.analysis.failover import Outage, outages_of
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.run import (
     BY_NAME,
+    METERED,
     Metric,
     ProbeResult,
     RunResult,
@@ -21,7 +23,7 @@ from chandlery.bench.analysis.trial import ComponentCost, OperationResult, Trial
 from chandlery.bench.document import quantile_name
 from chandlery.bench.report.answer import answer
 from chandlery.bench.report.headline import latency_limits
-from chandlery.bench.report.limits import executors
+from chandlery.bench.report.limits import executors, running_elsewhere
 from chandlery.bench.report.ratios import Pair, pairs
 
 OF_CLUSTER = ("cluster", "lost_workers")
@@ -88,6 +90,23 @@ def _target(result: RunResult, target: TargetResult) -> dict[str, Any]:
             for load in result.load_names
         },
         "trials": [_trial(trial) for trial in target.trials],
+        **_external(result, target),
+    }
+
+
+def _external(result: RunResult, target: TargetResult) -> dict[str, Any]:
+    """Return what is known, and what was not measured, of an external target."""
+    descriptor = target.descriptor
+    if descriptor is None or target.name not in running_elsewhere(result.manifest):
+        return {}
+    is_unknown = is_trust_unknown(descriptor)
+    return {
+        "not_measured": dict.fromkeys(
+            METERED if target.unmetered else (), target.unmetered
+        ),
+        "limits_hit": [asdict(hit) for hit in target.limits_hit],
+        "consensus": descriptor.consensus and asdict(descriptor.consensus),
+        "byzantine_tolerated": "unknown" if is_unknown else liars_survived(descriptor),
     }
 
 

@@ -11,6 +11,7 @@ from chandlery.bench.analysis.failover import Experiment, Outage, experiments_of
 from chandlery.bench.analysis.run import (
     BY_NAME,
     FAST_MS,
+    METERED,
     RunResult,
     TargetResult,
     by_rate,
@@ -22,6 +23,7 @@ from chandlery.bench.analysis.run import (
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.document import (
     NOT_AVAILABLE,
+    NOT_MEASURED,
     Cell,
     Group,
     Row,
@@ -188,6 +190,15 @@ def median_cell(trials: Sequence[TrialResult], metric_name: str) -> str | None:
     return number(median(values)) + (f" {bracketed(interval)}" if interval else "")
 
 
+def metric_cell(target: TargetResult, load: str, metric_name: str) -> str | None:
+    """Format a target's median of a metric at a load, or say that the metric was not
+    measured.
+    """
+    if target.unmetered and metric_name in METERED:
+        return NOT_MEASURED
+    return median_cell(target.at(load), metric_name)
+
+
 def offered_per_s(trials: Sequence[TrialResult]) -> float:
     """Return the offered load in orders per second, as the median over the trials."""
     return median(t.offered_orders_per_s or t.goodput_orders_per_s for t in trials)
@@ -201,7 +212,7 @@ def _steady_state(result: RunResult) -> list[Row]:
 
     def row(name: str) -> Row | None:
         label = f"{BY_NAME[name].words}, {BY_NAME[name].unit}"
-        return _row(result, label, lambda target: median_cell(target.at(load), name))
+        return _row(result, label, lambda target: metric_cell(target, load, name))
 
     def count(target: TargetResult) -> Cell | str:
         if valid := len(target.at(load)):
@@ -310,7 +321,11 @@ def _outage_row(
     def of_target(target: TargetResult) -> Cell | str | None:
         if (outage := experiment.worst(target.name)) is not None:
             return cell(outage)
-        return INVALID if target.name in experiment.outages else None
+        if target.name in experiment.outages:
+            return INVALID
+        faults = (fault for trial in target.trials for fault in trial.faults)
+        is_left_out = any(f.not_run and f.kind == experiment.kind for f in faults)
+        return NOT_MEASURED if is_left_out and cell is outage_cell else None
 
     return _row(result, label, of_target)
 

@@ -5,9 +5,9 @@ the report, and the rest further down.
 from collections.abc import Iterator
 from typing import Any
 
-from chandlery.bench.analysis.advice import is_verified, validators_of
+from chandlery.bench.analysis.advice import is_trust_unknown, is_verified, validators_of
 from chandlery.bench.analysis.failover import experiments_of
-from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.run import EXTERNAL_DATABASE, RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
     TRIALS_MIN,
     chance_apart,
@@ -19,7 +19,7 @@ from chandlery.bench.report.hosts import cluster_caveats, cluster_of
 from chandlery.bench.report.ratios import pairs
 from chandlery.bench.report.trust import weakness
 from chandlery.bench.results.descriptor import CHECKED_EVERY_S, DETECTION
-from chandlery.bench.results.folder import ELSEWHERE, SHELF_CPU_MS
+from chandlery.bench.results.folder import BY_COMMAND, ELSEWHERE, SHELF_CPU_MS
 
 MAIN_LIMITS_MAX = 5
 EXECUTORS = {"native": "native executor", "pyevm": "py-evm"}
@@ -48,6 +48,7 @@ def _serious(result: RunResult) -> Iterator[str]:
     if not result.measured:
         return
     yield from _releases(result)
+    yield from _of_external(result)
     if busy := [t.name for t in result.measured if any(map(_was_busy, t.trials))]:
         yield f"The machine was busy while {listed(busy)} ran, which adds latency."
     if slow := [t.name for t in result.measured if PY_EVM in executors(t)]:
@@ -72,6 +73,36 @@ def _serious(result: RunResult) -> Iterator[str]:
         yield f"On {chain.name}, {harm}."
     if absent := _not_measured(result):
         yield f"Not measured: {listed(absent)}."
+
+
+def _of_external(result: RunResult) -> Iterator[str]:
+    """Yield the limits that external targets imposed, and what is unknown of them."""
+    external = [
+        t for t in result.measured if t.name in running_elsewhere(result.manifest)
+    ]
+    for target in external:
+        hits = [
+            f"its {hit.limit} limit {plural(hit.requests, 'time')} ({hit.message})"
+            for hit in target.limits_hit
+        ]
+        if hits:
+            yield f"{target.name} hit {listed(hits)}; its figures include the effect."
+    if parts := [
+        f"{t.name}'s external database" if t.unmetered == EXTERNAL_DATABASE else t.name
+        for t in external
+        if t.unmetered
+    ]:
+        yield (
+            f"CPU and disk were not measured for {listed(parts)}, so there are no such "
+            "totals or ratios."
+        )
+    if names := [
+        t.name for t in external if t.descriptor and is_trust_unknown(t.descriptor)
+    ]:
+        yield (
+            f"The validators of {listed(names)} are unknown; a scenario can declare "
+            "them under [[external]]."
+        )
 
 
 def _releases(result: RunResult) -> Iterator[str]:
@@ -239,7 +270,17 @@ def _of_targets(result: RunResult) -> list[str]:
             for fault in trial.faults
             if fault.not_run is not None
         ]
-        if shown.cost is None:
+        if took_s := [
+            fault.dead_s - fault.asked_s
+            for trial in target.trials
+            for fault in trial.faults
+            if fault.component.startswith(BY_COMMAND) and fault.dead_s and fault.asked_s
+        ]:
+            texts.append(
+                "an outage counts from the start of the inject command, which took up "
+                f"to {milliseconds(1000 * max(took_s))}"
+            )
+        if shown.cost is None and target.name not in running_elsewhere(result.manifest):
             texts.append("CPU and disk were not measured")
         for text in texts:
             names.setdefault(text, {})[target.name] = None

@@ -19,6 +19,7 @@ from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.document import (
     FIGURE_NAMES,
     NOT_AVAILABLE,
+    NOT_MEASURED,
     Block,
     Bullets,
     Cell,
@@ -44,7 +45,7 @@ from chandlery.bench.report.headline import (
     component_name,
     experiment_name,
     lost_cell,
-    median_cell,
+    metric_cell,
     outage_cell,
 )
 from chandlery.bench.report.hosts import hosts_section
@@ -52,6 +53,7 @@ from chandlery.bench.report.limits import (
     calibration_sentence,
     limits_of,
     main_limits,
+    running_elsewhere,
     scheduling_sentence,
 )
 from chandlery.bench.report.ratios import ratio_table
@@ -115,7 +117,8 @@ def _setting(result: RunResult) -> Table:
             f"all {result.manifest['machine']['cores']}",
         )
         if descriptor is not None:
-            fewer = FEWER.get(descriptor.rung, cores)
+            is_remote = target.name in running_elsewhere(result.manifest)
+            fewer = "unknown" if is_remote else FEWER.get(descriptor.rung, cores)
             cores = descriptor.software.get(CORES, fewer)
         roles = {c.role for c in descriptor.components} if descriptor else set()
         gaps = [t.blocks.median_interval_s for t in trials if t.blocks is not None]
@@ -123,7 +126,7 @@ def _setting(result: RunResult) -> Table:
         rows.append(
             [
                 *(target.name, cores),
-                _middle(trial.busy.target_cores for trial in trials),
+                _cores_used(target, trials),
                 _middle(trial.busy.generator_cores for trial in trials),
                 _middle(trial.busy.other_cores for trial in trials),
                 seconds(median(known)) if known else "no blocks",
@@ -135,6 +138,12 @@ def _setting(result: RunResult) -> Table:
         *("by other programs", "block interval", "cache"),
     )
     return Table(header, rows, sortable=False)
+
+
+def _cores_used(target: TargetResult, trials: Sequence[TrialResult]) -> str:
+    if target.unmetered:
+        return NOT_MEASURED
+    return _middle(trial.busy.target_cores for trial in trials)
 
 
 def _middle(values: Iterable[float | None]) -> str:
@@ -345,11 +354,11 @@ def _medians(result: RunResult) -> Section:
         title = f"{load.name}: {rate}" if result.scenario.loads else "Baseline"
         rows += [Group(title), ["Valid trials", *(str(len(some)) for some in trials)]]
         for name, metric in BY_NAME.items():
-            if any(cells := [median_cell(some, name) for some in trials]):
+            if any(cells := [metric_cell(t, load.name, name) for t in result.measured]):
                 label = f"{metric.words}, {metric.unit}"
                 rows.append([label, *(cell or NOT_AVAILABLE for cell in cells)])
         if "place_order" not in (load.steps or result.scenario.operations):
-            cores = (_middle(t.busy.target_cores for t in some) for some in trials)
+            cores = (_cores_used(t, t.at(load.name)) for t in result.measured)
             rows.append(["CPU, cores", *cores])
     header = ["", *(target.name for target in result.measured)]
     blocks: list[Block] = [Table(header, rows, sortable=False, is_numeric=True)]

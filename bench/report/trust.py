@@ -5,12 +5,15 @@ overlap in at least (2 * quorum - n) validators, so that many must collude to fi
 conflicting blocks. No block becomes final without a quorum, so (n - quorum + 1)
 validators can halt the chain or censor an order. QBFT tolerates fewer than n / 3
 Byzantine validators, so a chain with three or fewer validators tolerates none.
+
+Clique and Raft keep running while more than half of the validators do, but tolerate no
+Byzantine validator: a single one can replace a block that was already acknowledged.
 """
 
 from collections import Counter
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.advice import liars_survived, validators_of
+from chandlery.bench.analysis.advice import is_bft, liars_survived, validators_of
 from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.document import Table, listed
 from chandlery.bench.results.descriptor import Descriptor
@@ -41,10 +44,14 @@ def trust_of(descriptor: Descriptor) -> Trust:
     count, faulty = validators_of(descriptor), liars_survived(descriptor)
     if not count:
         return Trust(UNKNOWN, UNKNOWN, UNKNOWN, durability)
+    source = f" ({descriptor.consensus.source})" if descriptor.consensus else ""
+    crashes = faulty if is_bft(descriptor) else (count - 1) // 2
+    crash = f"any {crashes} of {count} validators" if crashes else "none"
     if not faulty:
-        return Trust("every validator's operator", "none", "0", durability)
-    some = f"{faulty} of {count}"
-    return Trust("no single operator", f"any {some} validators", some, durability)
+        return Trust(f"every validator's operator{source}", crash, "0", durability)
+    return Trust(
+        f"no single operator{source}", crash, f"{faulty} of {count}", durability
+    )
 
 
 def quorum(validators: int) -> int:
@@ -66,6 +73,8 @@ def weakness(descriptor: Descriptor, is_verified: bool) -> str:
         return "the operator can rewrite or drop any order"
     if not count:
         return "its operators are unknown"
+    if not is_bft(descriptor):
+        return f"any one of {count} validators can replace an acknowledged block"
     halt, fork = colluders_needed(count)
     also = "" if halt == fork else f"{fork} can "
     text = (

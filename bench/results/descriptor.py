@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import urlsplit
 
+from chandlery.bench.declared import Consensus, Limits
 from chandlery.bench.errors import BenchError, Fields, reading, shown
 from chandlery.common.documents import read_json
 from chandlery.common.settings import Within
@@ -71,7 +72,8 @@ def plain_name_of(descriptor: Mapping[str, Any], name: str) -> str:
 def _kind_of(descriptor: Mapping[str, Any], name: str) -> str:
     if descriptor.get("world") == "chain":
         roles = [part["role"] for part in descriptor["components"]]
-        count = roles.count("validator")
+        consensus = descriptor.get("consensus")
+        count = consensus["validators"] if consensus else roles.count("validator")
         return (
             f"a chain of {count} validator{'s' * (count > 1)}" if count else "a chain"
         )
@@ -136,9 +138,9 @@ class ChainFacts:
 class Descriptor:
     """A running target, as its `descriptor.json` describes it.
 
-    `chandlery network up` and `chandlery central up` write this file. To measure your
-    own servers, write one and pass `--target chain=FILE` or `--target central=FILE`.
-    The file needs `"schema": 1` and these keys, and may have no others.
+    `chandlery network up`, `chandlery central up` and both `manifests` commands write
+    this file. Pass it as `--target chain=FILE` or `--target central=FILE`. A
+    hand-written file needs `"schema": 1` and these keys, and may have no others.
     """
 
     world: str
@@ -149,7 +151,8 @@ class Descriptor:
     """The addresses to which clients send requests. At least one is required."""
     control: str | None
     """The absolute path of the control socket of the target's process supervisor.
-    Optional, but fault injection and CPU measurements need it.
+    Optional, but CPU measurements need it, and so do faults without an `inject`
+    command.
     """
     components: tuple[Component, ...]
     """The components of the target. The list may be empty."""
@@ -163,6 +166,10 @@ class Descriptor:
     """The versions of the target's programs, by program name. Reports show them.
     Optional.
     """
+    consensus: Consensus | None = None
+    """A chain's validator set. By default, it is read from the chain."""
+    limits: Limits | None = None
+    """The limits of a chain's nodes. By default, they are detected."""
 
     def as_json(self) -> dict[str, Any]:
         """Return the descriptor as JSON for the run's folder, without URL secrets."""
@@ -173,9 +180,16 @@ class Descriptor:
             {"from": link.source, "to": link.target, "address": link.address}
             for link in self.links
         ]
-        if self.chain is None:
-            del data["chain"]
+        for optional in ("chain", "consensus", "limits"):
+            if data[optional] is None:
+                del data[optional]
         return data
+
+    @property
+    def has_external_database(self) -> bool:
+        """Whether the shop uses a database server that is none of its components."""
+        has_own = self.component_with(("database", "server")) is not None
+        return self.component_with(("web",)) is not None and not has_own
 
     def component_with(self, roles: tuple[str, ...]) -> Component | None:
         """Return the first component with a role in `roles`, trying the roles in the
@@ -222,6 +236,8 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
         chain=chain,
         durability=fields.text("durability"),
         software=_software(fields),
+        consensus=_optional(fields, "consensus", Consensus),
+        limits=_optional(fields, "limits", Limits),
     )
     fields.finish()
     if world == "central" and not descriptor.component_with(("database",)):
@@ -232,6 +248,10 @@ def parse_descriptor(data: object, where: str = "descriptor") -> Descriptor:
         descriptor = replace(descriptor, links=links)
     _validate_names(descriptor, where)
     return descriptor
+
+
+def _optional(fields: Fields, name: str, kind: type) -> Any:
+    return None if fields.take(name, None) is None else fields.inner(name).record(kind)
 
 
 def node_url(url: str) -> str:

@@ -103,6 +103,10 @@ TRIAL = "trial"
 PROBE = "knee"
 # Size limit for reading a JSON file. It is large because audit.json holds every order.
 FILE_BYTES_MAX = 1024**3
+# The events that record the failure of a scenario's `inject` or `heal` command.
+INJECT_FAILED, HEAL_FAILED = "inject_failed", "heal_failed"
+# The name under which a fault that a command injected appears instead of a component.
+BY_COMMAND = "by command"
 
 
 class RunFolder:
@@ -851,6 +855,10 @@ class RawTrial:
     facts: dict[str, Any]
     by_hand: int = 0
     """Number of times that a user manually injected or undid a fault in the trial."""
+
+    def reasons(self, event: str) -> list[str]:
+        """Return the reason of each event with this name."""
+        return [line["reason"] for line in self.events if line["event"] == event]
 
 
 def read_trial(folder: Path) -> RawTrial:

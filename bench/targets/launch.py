@@ -407,17 +407,22 @@ async def _redirect(
 
 
 async def deploy_shop(
-    url: str, accounts: Path, shop_file: Path, log_folder: Path
+    url: str,
+    accounts: Path,
+    shop_file: Path,
+    log_folder: Path,
+    options: Sequence[str] = (),
+    timeout_s: float = DEPLOY_TIMEOUT_S,
 ) -> None:
     """Deploy the shop contract, and write the deploy command's JSON output to
-    `shop_file`. Raises TargetError on failure.
+    `shop_file`. `options` are added to the command. Raises TargetError on failure.
     """
-    words = ["shop", "deploy", "--accounts", str(accounts), "--json"]
+    words = ["shop", "deploy", "--accounts", str(accounts), "--json", *options]
     log = log_folder / "deploy.log"
     log.unlink(missing_ok=True)
     # Pass the URL in an environment variable. It may contain a secret, and command
     # lines are visible to every user of the machine.
-    child = await run_command(words, log, DEPLOY_TIMEOUT_S, {VARIABLE: url})
+    child = await run_command(words, log, timeout_s, {VARIABLE: url})
     shop_file.write_text(child.output_json())
 
 
@@ -482,7 +487,8 @@ async def with_client_versions(descriptor: Descriptor) -> Descriptor:
     """Return the descriptor with more entries in `software`: the nodes' versions,
     whether they are compiled, and the consensus round timeout.
     """
-    nodes = Nodes([endpoint.url for endpoint in descriptor.endpoints])
+    urls = [endpoint.url for endpoint in descriptor.endpoints]
+    nodes = Nodes(urls, limits=descriptor.limits).patient()
     await nodes.open()
     versions: dict[str, None] = {}
     forms: set[str] = set()

@@ -1,9 +1,10 @@
 """Remote targets: a chain given by URLs, or any shop given by a descriptor file.
 
 The benchmark neither starts nor stops a remote target. Trials therefore do not get
-fresh processes, and the report says so. A target given by URL has no process
-supervisor, so faults cannot be injected and CPU time is not measured. The finality of
-its blocks depends on that chain's consensus.
+fresh processes, and the report says so. Without a process supervisor on this machine,
+CPU time is not measured, and only a scenario's shell commands can inject faults. A
+chain's validator set is taken from the scenario or the descriptor, or else read from
+the chain.
 
 On a chain, every trial deploys a new shop. Funds come from the first available source:
 the file that the user names, the file next to the descriptor, or the ten standard
@@ -14,11 +15,12 @@ manages. That happens only on development chain ids, so no real money is spent.
 
 import asyncio
 import json
+import os
 import shutil
 import tempfile
 import time
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 from chandlery.bench.clients.chain import PURSE_WEI, read_funders
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.declared import BFT, NO_LIMITS, Consensus, Limits
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import (
     ChainFacts,
@@ -43,6 +46,7 @@ from chandlery.bench.targets.launch import (
     with_client_versions,
 )
 from chandlery.bench.targets.spec import TargetSpec
+from chandlery.bench.workload.scenario import External
 from chandlery.common.showing import shown_url
 
 if TYPE_CHECKING:
@@ -62,6 +66,17 @@ DEVELOPMENT_CHAINS = (1337, 31337)
 GIFT_WEI = 900 * 10**18
 PAID_TIMEOUT_S = 30.0
 POLL_S = 0.1
+DEPLOY_TIMEOUT_S = 600.0  # allows for slow blocks and rate limits
+VALIDATOR_QUERIES = (
+    ("qbft_getValidatorsByBlockNumber", ("latest",), BFT),  # chandlery and Besu
+    ("ibft_getValidatorsByBlockNumber", ("latest",), BFT),  # Besu
+    ("istanbul_getValidators", ("latest",), BFT),  # GoQuorum
+    ("clique_getSigners", ("latest",), "clique"),  # Besu, and geth before 1.14
+    ("clique_getSigners", (), "clique"),  # Nethermind
+)
+"""The method, the parameters and the consensus protocol of each known way to ask a
+chain for its validators.
+"""
 
 
 class Remote:
@@ -75,13 +90,21 @@ class Remote:
     async def start(self) -> Running:
         """Check the target and, on a chain, deploy a shop. Raises TargetError."""
         spec = self._spec
+        declared = spec.declared or External(spec.name)
         if spec.kind == "url":
-            descriptor = await describe_endpoints(spec.where.split(","))
-            return await self._chain(descriptor, None)
+            descriptor = await describe_endpoints(
+                spec.where.split(","), declared.limits
+            )
+            return await self._chain(descriptor, declared, None)
         path = Path(spec.where)
         descriptor = load_descriptor(path)
+        if descriptor.control is not None and not os.path.exists(descriptor.control):
+            # The descriptor was copied from the machine on which the supervisor runs.
+            descriptor = replace(descriptor, control=None)
         if descriptor.world == "chain":
-            return await self._chain(descriptor, path.parent / ACCOUNTS)
+            return await self._chain(descriptor, declared, path.parent / ACCOUNTS)
+        if spec.declared is not None:
+            raise TargetError(f"[[external]] is for chains, and {spec.name} is not one")
         admin = path.parent / "admin.json"
         if not admin.is_file():
             raise TargetError(
@@ -90,16 +113,25 @@ class Remote:
             )
         return Running(spec.name, descriptor, path.parent)
 
-    async def _chain(self, descriptor: Descriptor, beside: Path | None) -> Running:
-        first = descriptor.endpoints[0].url
+    async def _chain(
+        self, descriptor: Descriptor, declared: External, beside: Path | None
+    ) -> Running:
+        url, limits = descriptor.endpoints[0].url, declared.limits or descriptor.limits
         accounts = await funded_accounts_file(
-            first, self._spec.accounts, beside, self._folder
+            url, self._spec.accounts, beside, self._folder, limits
         )
         shutil.copyfile(accounts, self._folder / ACCOUNTS)
         (self._folder / ACCOUNTS).chmod(0o600)
+        consensus = declared.consensus or descriptor.consensus
+        consensus = consensus or await read_consensus(url, limits)
+        descriptor = replace(descriptor, consensus=consensus, limits=limits)
         described = await with_client_versions(descriptor)
-        url, shop = described.endpoints[0].url, self._folder / SHOP
-        await deploy_shop(url, self._folder / ACCOUNTS, shop, self._log_folder)
+        options = (
+            f"--calls-per-s={(limits or NO_LIMITS).calls_per_s or 0}",
+            f"--pending-max={(limits or NO_LIMITS).pending_per_account or 0}",
+        )
+        files = self._folder / ACCOUNTS, self._folder / SHOP, self._log_folder
+        await deploy_shop(url, *files, options, DEPLOY_TIMEOUT_S)
         return Running(self._spec.name, described, self._folder)
 
     async def stop(self) -> None:
@@ -107,16 +139,38 @@ class Remote:
         shutil.rmtree(self._folder, ignore_errors=True)
 
 
-async def describe_endpoints(urls: Sequence[str]) -> Descriptor:
+@asynccontextmanager
+async def _connected(
+    urls: Sequence[str], limits: Limits | None
+) -> AsyncIterator[Nodes]:
+    nodes = Nodes(urls, limits=limits).patient()
+    await nodes.open()
+    try:
+        yield nodes
+    finally:
+        await nodes.close()
+
+
+async def read_consensus(url: str, limits: Limits | None = None) -> Consensus | None:
+    """Ask a node for the chain's validators. Return None if it does not name any."""
+    async with _connected([url], limits) as nodes:
+        for method, params, protocol in VALIDATOR_QUERIES:
+            # Proxies refuse an unknown method in many ways, including HTTP errors.
+            with suppress(RpcRefusal, RequestFailed):
+                found = await nodes.call(0, method, *params)
+                if isinstance(found, list) and found:
+                    return Consensus(len(found), protocol, f"read with {method}")
+    return None
+
+
+async def describe_endpoints(
+    urls: Sequence[str], limits: Limits | None = None
+) -> Descriptor:
     """Build a descriptor from a chain's URLs. Raises TargetError if a node does not
     respond or belongs to another chain.
     """
-    nodes = Nodes(urls)
-    await nodes.open()
-    try:
+    async with _connected(urls, limits) as nodes:
         facts = [await _facts_of(nodes, number) for number in range(len(urls))]
-    finally:
-        await nodes.close()
     for url, found in zip(urls, facts, strict=True):
         if found != facts[0]:
             raise TargetError(
@@ -144,6 +198,10 @@ async def _facts_of(nodes: Nodes, node: int) -> ChainFacts:
         genesis = await nodes.call(node, "eth_getBlockByNumber", "0x0", False)
     except (BenchError, RequestFailed, ValueError, TypeError) as error:
         url = shown_url(nodes.urls[node])
+        if isinstance(error, RpcRefusal) and error.limit:
+            raise TargetError(
+                f"{url} stays at its {error.limit} limit: {error}"
+            ) from None
         raise TargetError(
             f"{url} does not answer as an Ethereum node: {error}"
         ) from None
@@ -159,6 +217,12 @@ def with_accounts(specs: list[TargetSpec], accounts: str) -> list[TargetSpec]:
     on each remote target.
     """
     return [replace(s, accounts=accounts) if s.is_remote else s for s in specs]
+
+
+def with_declared(spec: TargetSpec, externals: Sequence[External]) -> TargetSpec:
+    """Return the target with the scenario's `[[external]]` table for it, if any."""
+    own = (external for external in externals if external.target == spec.name)
+    return replace(spec, declared=next(own, None))
 
 
 def make_launcher(
@@ -178,7 +242,11 @@ def make_launcher(
 
 
 async def funded_accounts_file(
-    url: str, named: str, beside: Path | None, folder: Path
+    url: str,
+    named: str,
+    beside: Path | None,
+    folder: Path,
+    limits: Limits | None = None,
 ) -> Path:
     """Return the path of a file with at least two funded accounts, or raise
     TargetError.
@@ -193,16 +261,13 @@ async def funded_accounts_file(
         path = folder / "development.json"
         path.write_text(json.dumps(development_accounts()))
     addresses = [account.address for account in read_funders(path)]
-    nodes = Nodes([url])
-    await nodes.open()
     try:
-        if is_development and not await _have_money(nodes, addresses):
-            await _ask_the_node(nodes, addresses)
-        has_money = len(addresses) > 1 and await _have_money(nodes, addresses)
+        async with _connected([url], limits) as nodes:
+            if is_development and not await _have_money(nodes, addresses):
+                await _ask_the_node(nodes, addresses)
+            has_money = len(addresses) > 1 and await _have_money(nodes, addresses)
     except BenchError as error:
         raise TargetError(f"{shown_url(url)} reports no balances: {error}") from None
-    finally:
-        await nodes.close()
     if not has_money:
         raise TargetError(
             f"{shown_url(url)}: the accounts of {path.name} have no money there (two "

@@ -33,6 +33,7 @@ from chandlery.bench.results.descriptor import (
     load_descriptor,
     node_url,
 )
+from chandlery.bench.workload.scenario import External
 from chandlery.common.documents import Unreadable
 from chandlery.common.endpoints import endpoint_url
 from chandlery.common.showing import shown_text, shown_url
@@ -77,7 +78,8 @@ class TargetSpec:
     `text` is the argument as given, and `name` is the target's name in reports. `kind`
     is "synthetic", "central" or "validators" for a local target. It is "url" or
     "descriptor" for a remote one, whose file or comma-separated URLs are in `where`.
-    `detection_s` is the failure detection timeout, or 0 for the default.
+    `detection_s` is the failure detection timeout, or 0 for the default. `declared`
+    holds what the scenario says about a remote chain.
     """
 
     text: str
@@ -88,6 +90,7 @@ class TargetSpec:
     options: tuple[str, ...] = ()
     accounts: str = ""
     detection_s: int = 0
+    declared: External | None = None
 
     @property
     def rung(self) -> str:

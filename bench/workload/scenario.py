@@ -22,13 +22,14 @@ import hashlib
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from hashlib import shake_128
 from itertools import accumulate, combinations, islice, pairwise
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, overload
 
+from chandlery.bench.declared import Consensus, Limits
 from chandlery.bench.errors import BenchError, Fields, nearest, reading, shown
 from chandlery.bench.workload.settings import SHIPPED as SHIPPED
 from chandlery.bench.workload.settings import LenientFields, Problems, Tables, completed
@@ -87,7 +88,7 @@ TABLES = (
     *("primary", "targets", "client", "past_orders"),
     *("phases", "arrivals", "designs", "think"),
     *("retry", "session", "fault", "objective", "validity", "trials", "load", "knee"),
-    *("site", "host", "first_port"),
+    *("site", "host", "first_port", "external"),
 )
 TEXT_BYTES_MAX = 1024 * 1024
 NAME_MAX = 60
@@ -286,6 +287,17 @@ class Fault:
     """With `--cluster`: whether the fault also hits every other component on the host
     of the component that `roles` selects.
     """
+    inject: str = field(default="", repr=False)
+    """A shell command that injects the fault into the external targets in `targets`.
+    `kind` and the first of `roles` then only describe what the command does. Runs
+    store no commands, and a failing command makes its trial invalid.
+    """
+    heal: str = field(default="", repr=False)
+    """The shell command that undoes `inject`. It also runs if `inject` fails, and if
+    the benchmark is interrupted or killed.
+    """
+    command_timeout_s: Annotated[float, Within(0.1, 3600)] = 60.0
+    """The time limit of `inject`, and of `heal`."""
 
     @property
     def last_s(self) -> float:
@@ -303,6 +315,20 @@ class HostChoice:
     """Component names such as `db1`, roles such as `validator`, or `generator` for the
     load generator. A role that several hosts hold is spread over them. Required.
     """
+
+
+@dataclass(frozen=True, slots=True)
+class External:
+    """What the benchmark cannot find out about a chain that you run yourself."""
+
+    target: str
+    """The target's name, such as `besu` for `--target besu:chain=URL`. Required."""
+    consensus: Consensus | None = None
+    """The chain's validator set, with the keys listed under `consensus` below. By
+    default, it is read from the chain, or else reported as unknown.
+    """
+    limits: Limits | None = None
+    """The limits of the chain's nodes, with the keys listed under `limits` below."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -470,6 +496,7 @@ class Scenario:
     """
     hosts: tuple[HostChoice, ...] = ()
     first_port: int = FIRST_PORT
+    externals: tuple[External, ...] = ()
 
     @property
     def sweep_objective(self) -> Objective:
@@ -758,6 +785,7 @@ def _read(text: str, where: str) -> tuple[Scenario, Problems]:
         sites=sites,
         site_arrivals=arrivals[1],
         hosts=each("host", lambda item: item.record(HostChoice)),
+        externals=each("external", lambda item: item.record(External)),
     )
     _check(scenario, where, problems, CONSTRAINTS)
     return scenario, problems
@@ -837,7 +865,7 @@ def _added_up(curves: Sequence[Sequence[RatePoint]]) -> tuple[RatePoint, ...]:
 
 
 def _read_fault(fields: LenientFields, has_sites: bool) -> Fault:
-    roles = () if fields.has("site") else MAIN_ROLES
+    roles = () if fields.has("site") or fields.has("inject") else MAIN_ROLES
     fault = fields.record(Fault, at_s=0.0, roles=roles)
     if not has_sites or "fault" in fields.problems.broken:
         return fault
@@ -990,6 +1018,19 @@ def _check_faults(scenario: Scenario) -> Iterator[str]:
             )
 
 
+def _check_commands(scenario: Scenario) -> Iterator[str]:
+    for number, fault in enumerate(scenario.faults):
+        place = f".fault[{number}]"
+        if bool(fault.inject) != bool(fault.heal):
+            yield f"{place}: set both 'inject' and 'heal'; 'true' does nothing"
+        if "\0" in fault.inject + fault.heal:
+            yield f"{place}: a command cannot contain a NUL character"
+        if fault.inject and not fault.targets:
+            yield f"{place}.targets: name the external target that 'inject' breaks"
+        if fault.inject and (fault.site or fault.detection_s or fault.whole_host):
+            yield f"{place}: inject excludes site, detection_s and whole_host"
+
+
 def _check_overlaps(scenario: Scenario) -> Iterator[str]:
     """Yield an error if two delay faults, or two clock faults, overlap on one target.
     They must not overlap, because undoing one of them would undo both.
@@ -1033,7 +1074,7 @@ def _check_faults_run(scenario: Scenario) -> Iterator[str]:
             yield f"{place}.whole_host: use {', '.join(HOST_FAULTS)}, without a site"
         if fault.site and fault.roles:
             yield f"{place}.roles: no effect, because the whole site is hit"
-        if fault.kind == "crash" and fault.duration_s is not None:
+        if fault.kind == "crash" and fault.duration_s and not fault.inject:
             yield f"{place}.duration_s: no effect, as a crashed process is restarted"
         if fault.detection_s and not fault.trial:
             yield f"{place}.detection_s: it needs a separate trial; set 'trial'"
@@ -1063,6 +1104,7 @@ CONSTRAINTS: dict[Check, str] = {
     _check_sweep: "knee session",
     _check_faults: "fault phases site",
     _check_overlaps: "fault phases",
+    _check_commands: "fault",
 }
 EFFECTS: dict[Check, str] = {
     _check_names: "name session",

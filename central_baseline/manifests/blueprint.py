@@ -191,6 +191,9 @@ class Blueprint:
     # Firewall exceptions for connections to external servers. The dict maps the name of
     # a container group (`Unit`) to the destination ports that the group may connect to.
     outside: dict[str, tuple[int, ...]] = field(default_factory=dict)
+    durability: str = ""
+    # The host on which a Compose file publishes the admin API, or None if it does not.
+    admin_host: str | None = None
 
     def unit(self, name: str) -> Unit:
         return next(unit for unit in self.units if unit.name == name)
@@ -233,6 +236,8 @@ class ManifestOptions:
     # Names of the database and roles to create on an existing PostgreSQL server.
     names: ShopNames = DEFAULT_NAMES
     includes_etcd: bool = False  # True if the manifests include their own etcd cluster.
+    # The addresses at which the benchmark reaches the deployment.
+    hosts: tuple[str, ...] = ()
 
 
 def options_for(
@@ -628,7 +633,15 @@ class _Builder:
             self._spread_over_regions()
         rung = self._rung
         outside = self._outside()
-        return Blueprint(rung.name, rung.lesson, self._units, self._allowed, outside)
+        return Blueprint(
+            rung.name,
+            rung.lesson,
+            self._units,
+            self._allowed,
+            outside,
+            self._durability(),
+            next(iter(self._options.hosts), None),
+        )
 
     def _add_balancers(self) -> None:
         rung, options, apps = self._rung, self._options, self._named("web")

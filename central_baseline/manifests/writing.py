@@ -19,7 +19,9 @@ from chandlery.central_baseline.config import Secrets, read_document
 from chandlery.central_baseline.errors import RefusedError, UsageError
 from chandlery.central_baseline.manifests.blueprint import (
     ADDRESSES,
+    ADMIN,
     FILES,
+    HERE,
     SCRATCH,
     STATE,
     WEB,
@@ -35,6 +37,12 @@ from chandlery.central_baseline.manifests.blueprint import (
     draw,
 )
 from chandlery.central_baseline.manifests.image import USER, dockerfile, image
+from chandlery.central_baseline.manifests.target import (
+    admin_ports,
+    compose_urls,
+    kubernetes_urls,
+    write_target,
+)
 from chandlery.common.documents import write_file, write_json
 
 HOLDER = Container("address", ("sleep", "infinity"), memory_mb=16, grace_s=1)
@@ -43,6 +51,7 @@ IDLE = Container("done", ("sleep", "infinity"), memory_mb=16, grace_s=1)
 # host. The first container keeps the port number, and the others get higher numbers
 # based on this offset.
 SHARED = 8000
+LOOPBACK_IPS = {HERE: HERE, "localhost": HERE, "::1": "::1"}
 NETWORKS = {
     "setup": ("data",),
     "database": ("data",),
@@ -67,6 +76,7 @@ TEMPLATES.filters["json"] = json.dumps
 TEMPLATES.filters["base64"] = lambda text: b64encode(text.encode()).decode()
 TEMPLATES.globals |= {
     "ADDRESSES": ADDRESSES,
+    "ADMIN": ADMIN,
     "FILES": FILES,
     "HOLDER": HOLDER,
     "IDLE": IDLE,
@@ -80,7 +90,7 @@ ETCD_LAYER = (
     "COPY --from=quay.io/coreos/etcd:v3.5.21 /usr/local/bin/etcd /usr/local/bin/\n"
 )
 KEPT = "secrets.json"
-IGNORED = "secrets/\nsecrets.yaml\nsecrets.json\ndelivery.pem\n"
+IGNORED = "secrets/\nsecrets.yaml\nsecrets.json\ndelivery.pem\nadmin.json\n"
 AFTER_REBOOT = """\
 # systemctl enable {folder}/{name}
 # After a reboot Docker starts containers in any order, and skips those whose shared
@@ -102,19 +112,29 @@ WantedBy=multi-user.target
 
 
 def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[Path]:
-    """Write the manifests, and return the paths of the main files."""
+    """Write the manifests, and return the paths of the main files. The last one is the
+    descriptor for the benchmark.
+    """
     check_used(options)
     options = replace(_addressed(options, form), names_move=form == "compose")
     folder.mkdir(parents=True, exist_ok=True)
     secrets = _secrets(folder)
     blueprint = draw(options, secrets, public_delivery_key(folder))
     _write(folder / ".gitignore", IGNORED)
+    if form == "compose":
+        published = ComposeNetworks(blueprint).published
+        urls = compose_urls(blueprint, options.hosts, published)
+        admin_host = blueprint.admin_host or HERE
+    else:
+        urls, admin_host = kubernetes_urls(blueprint, options.hosts), HERE
+    target = write_target(folder, blueprint, urls, admin_host, secrets.rung.admin_token)
     _write(folder / "Dockerfile", dockerfile() + ETCD_LAYER * options.includes_etcd)
     if form == "compose":
-        return [folder / "Dockerfile", _write_compose(blueprint, folder)]
+        return [folder / "Dockerfile", _write_compose(blueprint, folder), target]
     _write(folder / "kubernetes.yaml", fill_in("kubernetes", blueprint))
     _write(folder / "secrets.yaml", fill_in("secrets", blueprint), 0o600)
-    return [folder / name for name in ("Dockerfile", "kubernetes.yaml", "secrets.yaml")]
+    names = ("Dockerfile", "kubernetes.yaml", "secrets.yaml")
+    return [*(folder / name for name in names), target]
 
 
 def fill_in(template: str, blueprint: Blueprint) -> str:
@@ -146,6 +166,9 @@ class ComposeNetworks:
         self._blueprint = blueprint
         self._units = blueprint.units
         self.has_fixed_addresses = any(map(self.is_fixed, self._units))
+        self.admin_ports = admin_ports(blueprint) if blueprint.admin_host else {}
+        # The address to which Docker binds the admin ports; None means every address.
+        self.admin_ip = LOOPBACK_IPS.get(blueprint.admin_host or "")
 
     def all(self) -> list[str]:
         return sorted({name for unit in self._units for name in self.of(unit)})
@@ -158,6 +181,9 @@ class ComposeNetworks:
             names.append("lease")
         if unit.name in self._blueprint.outside:
             names.append("outside")
+        # Docker publishes no port of a container that is only in internal networks.
+        if unit.name in self.admin_ports and not unit.is_public:
+            names.append("admin")
         has_balancer = any(other.role == "balancer" for other in self._units)
         return [name for name in names if has_balancer or name != "web"]
 

@@ -42,6 +42,18 @@ def configure(parser: argparse.ArgumentParser) -> None:
         default="systemd",
         help="the kind of manifest (default: systemd)",
     )
+    manifests.add_argument(
+        "--out",
+        type=Path,
+        metavar="DIR",
+        help="write the manifest into this directory, and add the node to the "
+        "descriptor.json there, for `--target chain=DIR/descriptor.json`",
+    )
+    manifests.add_argument(
+        "--host",
+        help="with --out: the address at which the benchmark reaches the node "
+        "(default: the node's public URL, or else 127.0.0.1)",
+    )
     manifests.set_defaults(run=run_manifests)
     line = actions.add_parser("line", help="print a node's peer line, 0x...@HOST:PORT")
     line.add_argument("directory", type=Path, help="the node's directory")
@@ -91,10 +103,20 @@ def run_new(arguments: argparse.Namespace) -> int:
 
 
 def run_manifests(arguments: argparse.Namespace) -> int:
-    """Print the node's deployment manifests to stdout."""
+    """Print the node's deployment manifests, or write them and print their paths."""
+    from chandlery.common.commands import CommandError
+    from chandlery.common.endpoints import client_host
     from chandlery.node.networks.manifests import manifest
+    from chandlery.node.networks.target import add_node
 
-    print(manifest(arguments.directory, arguments.format), end="")
+    host = None if arguments.host is None else client_host(arguments.host)
+    if arguments.out is not None:
+        paths = add_node(arguments.directory, arguments.format, arguments.out, host)
+        print(*paths, sep="\n")
+    elif host is not None:
+        raise CommandError("--host is for the descriptor, so it needs --out DIR")
+    else:
+        print(manifest(arguments.directory, arguments.format), end="")
     return 0
 
 

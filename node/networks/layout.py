@@ -309,16 +309,20 @@ def _place_as_configured(node: Path) -> NodePlace:
     )
 
 
+def durability_of(n: int) -> str:
+    """Describe how durable an acknowledged write is on a chain of `n` validators."""
+    return (
+        f"acknowledged means final: {quorum(n)} of {n} validators hold the block's "
+        f"body on disk (fsync) and signed for it; "
+        f"lying validators survived: {faulty_max(n)}"
+    )
+
+
 def write_descriptor(
     directory: Path, places: Sequence[NodePlace], genesis: Genesis
 ) -> None:
     """Write descriptor.json, which tells clients the network's endpoints."""
     n = len(places)
-    durability = (
-        f"acknowledged means final: {quorum(n)} of {n} validators hold the block's "
-        f"body on disk (fsync) and signed for it; "
-        f"lying validators survived: {faulty_max(n)}"
-    )
     publish_target(
         directory.resolve(),
         "chain",
@@ -339,7 +343,7 @@ def write_descriptor(
             "genesis_hash": hex_data(genesis.digest),
             "genesis": str((directory / "genesis.json").resolve()),
         },
-        durability=durability,
+        durability=durability_of(n),
         software={"chandlery": version("chandlery")},
     )
 

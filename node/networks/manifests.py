@@ -204,7 +204,7 @@ def manifest(directory: Path, form: str) -> str:
 def _common(directory: Path, config: NodeConfig) -> Mapping[str, object]:
     status = directory.stat()
     return {
-        "name": f"chandlery-{_plain(directory.name)}",
+        "name": service_name(directory),
         "image": f"chandlery:{version('chandlery')}",
         "folder": directory,
         "p2p_port": config.p2p.port,
@@ -216,10 +216,11 @@ def _common(directory: Path, config: NodeConfig) -> Mapping[str, object]:
     }
 
 
-def _plain(name: str) -> str:
-    """Convert a name to a valid service name of letters, digits and hyphens."""
-    found = "".join(c if c.isascii() and c.isalnum() else "-" for c in name.lower())
-    return found.strip("-")[:40] or "node"
+def service_name(directory: Path) -> str:
+    """Return the name of a node's service, made of letters, digits and hyphens."""
+    name = directory.name.lower()
+    found = "".join(c if c.isascii() and c.isalnum() else "-" for c in name)
+    return f"chandlery-{found.strip('-')[:40] or 'node'}"
 
 
 def _has_low_port(config: NodeConfig) -> bool:

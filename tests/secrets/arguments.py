@@ -84,7 +84,7 @@ ALIKE = {
     *(f"validators {verb} --node" for verb in VERBS),
     *(f"changes {verb} --rpc" for verb in ("propose", "vote", "withdraw")),
     *(f"changes {verb} --node" for verb in ("propose", "vote", "withdraw")),
-    "changes list url",
+    *("changes list url", "bench reproduce --scenario"),
     *(f"fault {verb} component" for verb in ("pause", "resume", "restart")),
     *(f"central {verb} rung" for verb in ("status", "switchover", "restart", "bench")),
     *(
@@ -115,7 +115,8 @@ AS_GIVEN = {
     *("compare --cluster", "bench run --cluster", "bench reproduce --cluster"),
     *("compare --workers", "bench reproduce --workers", "validators list --block"),
     *("arena --out", "genesis agree --out", "join --rpc-host", "node new --rpc-host"),
-    *("snapshot file", "story --host"),
+    *("snapshot file", "story --host", "central manifests --host"),
+    *("node manifests --host", "node manifests --out"),
 }
 # tests/node/devchain/test_fork_client.py tests these against a node to fork.
 OF_FORKS = {"dev --rpc-url", "dev --fork-header"}

@@ -111,6 +111,9 @@ class RpcNode:
             raise ValueError("execution reverted", "0x" + result.output.hex())
         return "0x" + result.output.hex()
 
+    def eth_estimateGas(self, call: dict[str, str]) -> str:
+        return hex(21_000)
+
     def eth_getTransactionReceipt(self, wanted: str) -> dict[str, Any] | None:
         return self.receipts.get(wanted)
 

@@ -11,6 +11,7 @@ import pytest
 from eth_account import Account
 from eth_utils.address import to_canonical_address
 
+from chandlery.common.ethereum import rlp
 from chandlery.shop_contract.artifact import decode_result, encode_call
 from chandlery.shop_contract.cli import configure
 from chandlery.shop_contract.jsonrpc import ShopError
@@ -273,3 +274,25 @@ def test_a_local_network_is_told_where_its_shop_is(tmp_path: Path) -> None:
         assert notes[0] == notes[1] == notes[2]
         assert view(node, notes[0]["address"], "delivery_key")
     assert stat.S_IMODE((tmp_path / "delivery.pem").stat().st_mode) == 0o600
+
+
+def test_a_deployment_waits_out_limits_and_follows_higher_gas_estimates(
+    monkeypatch: pytest.MonkeyPatch, key: Path
+) -> None:
+    refusals = ["account limit exceeded", "rate limit exceeded"]
+
+    class Limited(RpcNode):
+        def eth_estimateGas(self, call: dict[str, str]) -> str:
+            return hex(3_000_000)
+
+        def eth_sendRawTransaction(self, raw: str) -> str:
+            if refusals:
+                raise ValueError(refusals.pop())
+            limits.append(rlp.decode(bytes.fromhex(raw[4:]))[4])
+            return super().eth_sendRawTransaction(raw)
+
+    limits: list[bytes] = []
+    monkeypatch.setattr("chandlery.common.rpc_limits.FIRST_WAIT_S", 0.001)
+    with Limited() as node:
+        assert deploy("--rpc", node.url, "--key", key) == 0
+    assert {int.from_bytes(gas) for gas in limits[1:]} == {3_300_000}

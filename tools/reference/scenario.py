@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+from chandlery.bench.declared import Consensus, Limits
 from chandlery.bench.results import descriptor
 from chandlery.bench.sites import Site
 from chandlery.bench.workload import scenario, settings
@@ -25,12 +26,15 @@ TABLES: dict[str, type] = {
     "[knee]": scenario.KneeSearch,
     "[[site]]": Site,
     "[[host]]": scenario.HostChoice,
+    "[[external]]": scenario.External,
 }
 DESCRIPTOR_PARTS: dict[str, type] = {
     "endpoints": descriptor.Endpoint,
     "components": descriptor.Component,
     "links": descriptor.Link,
     "chain": descriptor.ChainFacts,
+    "consensus": Consensus,
+    "limits": Limits,
 }
 
 

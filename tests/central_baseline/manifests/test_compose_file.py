@@ -215,7 +215,8 @@ def test_files_that_are_named_are_there_and_passwords_are_secrets(
     assert (folder / "secrets").stat().st_mode & 0o777 == 0o700
     passwords = passwords_of(folder)
     for path in folder.rglob("*"):
-        if path.is_file() and "secrets" not in path.relative_to(folder).parts[0]:
+        top = path.relative_to(folder).parts[0]
+        if path.is_file() and top not in ("secrets", "secrets.json", "admin.json"):
             text = path.read_text()
             assert not [word for word in passwords if word in text], path
 

@@ -1,0 +1,44 @@
+"""What a user can declare about a chain, in a scenario or in the chain's descriptor."""
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from chandlery.common.settings import OneOf, Within
+
+BFT = "bft"
+
+
+@dataclass(frozen=True, slots=True)
+class Consensus:
+    """A chain's validator set, from which reports derive whom its users must trust."""
+
+    validators: Annotated[int, Within(1, 10**7)]
+    """Number of validators. Required."""
+    protocol: Annotated[str, OneOf(BFT, "clique", "raft")] = BFT
+    """The consensus protocol. `bft` covers QBFT, IBFT and Tendermint, which tolerate
+    fewer than a third of Byzantine validators. `clique` and `raft` tolerate only
+    crashes, of fewer than half.
+    """
+    source: str = "declared by the user"
+    """The origin of these values, which reports show."""
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The limits of a chain's nodes. The benchmark detects the limits that a node
+    reports in its errors, so declare only those that it enforces in another way.
+    """
+
+    batch_calls: Annotated[int, Within(1, 100_000)] | None = None
+    """Maximum number of calls in a JSON-RPC batch. 1 turns batches off."""
+    calls_per_s: Annotated[int, Within(1, 1_000_000)] | None = None
+    """Maximum number of calls per second from one load generator process to one node.
+    Each call in a batch counts. Waiting for this limit counts as latency.
+    """
+    log_blocks: Annotated[int, Within(1, 10**7)] | None = None
+    """Maximum number of blocks in one `eth_getLogs` query."""
+    pending_per_account: Annotated[int, Within(1, 100_000)] | None = None
+    """Maximum number of pending transactions per account during the setup."""
+
+
+NO_LIMITS = Limits()

@@ -1,0 +1,214 @@
+"""Injects and heals a fault with a scenario's shell commands.
+
+    async with injected(fault, log, on_unhealed):
+        await asyncio.sleep(10)
+
+The shell for `heal` starts before `inject`, in its own session, and waits for its
+standard input to close. It therefore runs when the block ends for any reason, and also
+when the benchmark is killed.
+
+Commands may contain secrets. They reach the shell through its environment, which other
+users cannot read, and a run stores none of them. A stored run can therefore only be
+resumed or reproduced with commands from a scenario file that the user names.
+"""
+
+import asyncio
+import os
+import re
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from chandlery.bench.errors import BenchError
+from chandlery.bench.workload.scenario import Fault, Scenario
+from chandlery.common.showing import HIDDEN, shown_without
+
+LOG = "commands.log"
+OUTPUT_BYTES_MAX = 1 << 20
+POLL_S = 0.02
+VARIABLE = "CHANDLERY_FAULT_COMMAND"
+# The command runs in a subshell and writes to standard error. Only the outer shell
+# holds standard output, so servers that the command leaves running do not inherit it.
+SCRIPT = (
+    f'read -r _; _c=${VARIABLE}; unset {VARIABLE}; (eval "$_c") </dev/null >&2; exit $?'
+)
+EXIT_CODES = {126: " (not executable)", 127: " (command not found)"}
+_WORD = re.compile(r"[^\s'\"=;&|<>()]+")
+# Matches the value after a word or an option that usually introduces a secret.
+_NAMED_SECRET = re.compile(
+    r"(?:(?:pass|pwd|secret|token|key|bearer|basic)\w*['\"]?[=:\s]+|\s-[pu]\s*"
+    r"|--user[=\s]+|://[^\s/:@]*:)(?=('[^']+'|\"[^\"]+\"|[^\s'\"@;&|]{4,}))",
+    re.IGNORECASE,
+)
+
+
+class CommandFailed(BenchError):
+    """A fault's command failed or exceeded its time limit."""
+
+
+class Shell:
+    """A shell that runs one command as soon as its standard input closes. The shell
+    `before` cannot start its command until this one has ended.
+    """
+
+    def __init__(self, name: str, command: str, before: "Shell | None" = None) -> None:
+        self._name, self._command = name, command
+        # A pipe would stay open in a server that the command leaves running.
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115
+        self._process: subprocess.Popen[bytes] = subprocess.Popen(
+            ["/bin/sh", "-c", SCRIPT],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL if before is None else before._process.stdin,
+            stderr=self._output,
+            env={**os.environ, VARIABLE: command},
+            start_new_session=True,
+        )
+
+    def release(self) -> None:
+        """Start the command."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+
+    async def ended(self, end_s: float) -> None:
+        """Wait until the command has ended, or until the monotonic time `end_s`."""
+        while self._process.poll() is None and time.monotonic() < end_s:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+
+    def close(self, log: Path) -> str | None:
+        """Kill the command if it still runs, and append its output to `log`. Return
+        what went wrong, or None if the command succeeded.
+        """
+        code = self._process.poll()
+        how = f"exited with code {code}{EXIT_CODES.get(code or 0, '')}"
+        if code is None:
+            how = "was stopped before it had finished"
+            with suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+        with self._output as output:
+            data = os.pread(output.fileno(), OUTPUT_BYTES_MAX, 0)
+        text = shown_output(self._command, data.decode(errors="replace"))
+        with open(log, "a", encoding="utf-8", opener=_private) as file:
+            file.write(f"== {self._name} {how}\n{text.rstrip()}\n")
+        if code is None:
+            how = "exceeded command_timeout_s"
+        where = "/".join(log.parts[-3:])
+        return None if code == 0 else f"the {self._name} command {how}; see {where}"
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+def shown_output(command: str, output: str) -> str:
+    """Return a command's output without the command's likely secrets, and without the
+    values of the environment variables that it names.
+    """
+    secrets = [found.strip("'\"") for found in _NAMED_SECRET.findall(command)]
+    secrets += [secret.partition(":")[2] for secret in secrets]
+    secrets += [os.environ.get(name, "") for name in re.findall(r"\$\{?(\w+)", command)]
+    for secret in sorted(secrets, key=len, reverse=True):
+        output = output.replace(secret, HIDDEN) if len(secret) > 3 else output
+    return shown_without(_WORD.findall(command), output)
+
+
+@asynccontextmanager
+async def injected(
+    fault: Fault, log: Path, on_unhealed: Callable[[str], None]
+) -> AsyncIterator[None]:
+    """Run the fault's `inject` command, then the block, then its `heal` command.
+
+    Raises CommandFailed, after healing, if `inject` fails. If `heal` fails, the
+    callback `on_unhealed` receives the cause.
+    """
+    heal = Shell("heal", fault.heal)
+    try:
+        inject = Shell("inject", fault.inject, before=heal)
+        try:
+            inject.release()
+            await inject.ended(time.monotonic() + fault.command_timeout_s)
+        finally:
+            problem = inject.close(log)
+        if problem is not None:
+            raise CommandFailed(problem)
+        yield
+    finally:
+        heal.release()
+        end_s = time.monotonic() + fault.command_timeout_s
+        try:
+            await heal.ended(end_s)
+        finally:
+            # If Ctrl-C arrives while the command runs, keep waiting for it.
+            await heal.ended(end_s)
+            if (problem := heal.close(log)) is not None:
+                on_unhealed(problem)
+
+
+def without_commands(scenario: Scenario) -> Scenario:
+    """Return the scenario with a placeholder instead of each command, for storage."""
+    if not any(fault.inject for fault in scenario.faults):
+        return scenario
+    import tomlkit
+
+    # Writing the text anew also drops its comments, which may hold older commands.
+    tables, hidden = (
+        tomlkit.parse(scenario.source).unwrap(),
+        {"inject": HIDDEN, "heal": HIDDEN},
+    )
+    tables["fault"] = [t | hidden if t.get("inject") else t for t in tables["fault"]]
+    faults = tuple(
+        replace(fault, inject=HIDDEN, heal=HIDDEN) if fault.inject else fault
+        for fault in scenario.faults
+    )
+    return replace(scenario, faults=faults, source=tomlkit.dumps(tables))
+
+
+def with_commands(stored: Scenario, named: Scenario | None) -> Scenario:
+    """Return a stored run's scenario with the commands of the scenario that the user
+    named. Commands in a stored run never run, because somebody else may have put them
+    there. Raises BenchError if the run needs commands and `named` lacks them.
+    """
+    if not any(fault.inject for fault in stored.faults):
+        return stored
+    if named is None:
+        raise BenchError(
+            "this run injected faults with shell commands, which runs do not store; "
+            "allow them by naming your scenario file with --scenario FILE"
+        )
+    if without_commands(named).faults != without_commands(stored).faults:
+        raise BenchError("--scenario: its faults differ from those of the run")
+    return replace(stored, faults=named.faults)
+
+
+def command_errors(scenario: Scenario, external: list[str], where: str) -> list[str]:
+    """Return the errors in a scenario's commands and `[[external]]` tables. `external`
+    names the run's targets that the benchmark does not start.
+    """
+    lines, known = (
+        [],
+        f"this run's external targets are: {', '.join(external) or 'none'}",
+    )
+    for number, fault in enumerate(scenario.faults):
+        if HIDDEN in (fault.inject, fault.heal):
+            lines.append(
+                f"{where}.fault[{number}]: runs store no commands; replace {HIDDEN} "
+                "with your own"
+            )
+        elif fault.inject and not set(fault.targets) <= set(external):
+            lines.append(
+                f"{where}.fault[{number}].targets: commands are for external targets; "
+                f"{known}"
+            )
+    seen = [one.target for one in scenario.externals or () if one.target]
+    for number, name in enumerate(seen):
+        if name not in external or name in seen[:number]:
+            lines.append(
+                f"{where}.external[{number}].target: name one external target, once; "
+                f"{known}"
+            )
+    return lines

@@ -1,0 +1,118 @@
+"""Writes the `descriptor.json` and `admin.json` with which the benchmark measures a
+shop that was deployed from manifests.
+
+The benchmark creates customers and reads orders back through the admin API. Compose
+files publish that port only if the user names a host. In Kubernetes it stays private,
+and the user forwards it to the benchmark's machine.
+"""
+
+from collections.abc import Callable
+from importlib.metadata import version
+from pathlib import Path
+from shlex import quote
+from urllib.parse import urlsplit
+
+from chandlery.central_baseline.errors import UsageError
+from chandlery.central_baseline.manifests.blueprint import (
+    ADMIN,
+    HERE,
+    PUBLIC_WEB,
+    WEB,
+    Blueprint,
+    ManifestOptions,
+    Port,
+    Unit,
+)
+from chandlery.common.documents import read_json, write_json
+from chandlery.common.endpoints import place_of
+from chandlery.common.processes.descriptor import publish_target
+
+FIRST_ADMIN_PORT = 18_081
+FIRST_FORWARDED_PORT = 18_001
+Published = Callable[[Unit, Port], int]
+
+
+def admin_ports(blueprint: Blueprint) -> dict[str, int]:
+    """Return the port at which the benchmark reaches each app server's admin API."""
+    apps = [unit.name for unit in blueprint.units if unit.role in ("web", "server")]
+    return {name: port for port, name in enumerate(apps, FIRST_ADMIN_PORT)}
+
+
+def entrances(blueprint: Blueprint) -> list[Unit]:
+    """Return the units to which customers send their requests."""
+    public = [u for u in blueprint.units if u.is_public and u.role != "dns"]
+    return [unit for unit in public if unit.role == "edge"] or public
+
+
+def compose_urls(
+    blueprint: Blueprint, hosts: tuple[str, ...], published: Published
+) -> dict[str, str]:
+    """Return the URL of each entrance on the machine that runs the Compose file."""
+    if len(hosts) > 1:
+        raise UsageError("--host: a Compose file runs on one machine, so name one host")
+    host = hosts[0] if hosts else HERE
+    return {
+        unit.name: f"http://{place_of(host, published(unit, unit.public_ports[0]))}"
+        for unit in entrances(blueprint)
+    }
+
+
+def kubernetes_urls(blueprint: Blueprint, hosts: tuple[str, ...]) -> dict[str, str]:
+    """Return the URL of each entrance in Kubernetes. An entrance without a known
+    address gets a local port, which the user forwards.
+    """
+    units = entrances(blueprint)
+    if hosts and len(hosts) != len(units):
+        names = ", ".join(f"{unit.name}-public" for unit in units)
+        raise UsageError(f"--host: give one address for each of the services {names}")
+    found = {}
+    for number, unit in enumerate(units):
+        host = hosts[number] if hosts else unit.address
+        port = PUBLIC_WEB if host else FIRST_FORWARDED_PORT + number
+        found[unit.name] = f"http://{place_of(host or HERE, port)}"
+    return found
+
+
+def write_target(
+    folder: Path,
+    blueprint: Blueprint,
+    urls: dict[str, str],
+    admin_host: str,
+    token: str,
+) -> Path:
+    """Write `descriptor.json` and the private `admin.json`. Return the former."""
+    ports = admin_ports(blueprint).values()
+    admin_urls = [f"http://{place_of(admin_host, port)}" for port in ports]
+    write_json(folder / "admin.json", {"token": token, "urls": admin_urls})
+    publish_target(
+        folder,
+        "central",
+        blueprint.rung,
+        protocol="http",
+        urls=urls.items(),
+        components=[
+            {"name": unit.name, "role": unit.role}
+            for unit in blueprint.units
+            if unit.role not in ("setup", "etcd")
+        ],
+        durability=blueprint.durability,
+        software={"chandlery": version("chandlery")},
+        control=None,
+    )
+    return folder / "descriptor.json"
+
+
+def how_to_measure(options: ManifestOptions, form: str, descriptor: Path) -> str:
+    """Return the instructions for benchmarking the deployment."""
+    lines = ["To benchmark this deployment:"]
+    if form == "kubernetes":
+        forward = f"  kubectl -n chandlery-{options.rung.name} port-forward service/"
+        app = "server" if options.rung.together else "app1"
+        lines.append(f"{forward}{app} {FIRST_ADMIN_PORT}:{ADMIN} &")
+        for endpoint in read_json(descriptor)["endpoints"]:
+            if (port := urlsplit(endpoint["url"]).port) != PUBLIC_WEB:
+                lines.append(f"{forward}{endpoint['component']} {port}:{WEB} &")
+    elif not options.hosts:
+        lines.append("  write it with --host HOST, which publishes its admin port")
+    target = quote(f"central={descriptor}")
+    return "\n".join([*lines, f"  chandlery compare --target {target}"])

@@ -1,0 +1,115 @@
+"""Collects the manifests of a chain's nodes in a directory, together with the
+`descriptor.json` and `accounts.json` with which the benchmark measures the chain.
+
+Each call adds one node, so the nodes of one chain share the directory.
+"""
+
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from chandlery.common.documents import read_bytes, read_json, write_file
+from chandlery.common.endpoints import place_of
+from chandlery.common.processes.descriptor import publish_target
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.config import NodeConfig, load_config
+from chandlery.node.networks.layout import NetworkError, durability_of
+from chandlery.node.networks.manifests import manifest, service_name
+from chandlery.node.primitives.types import hex_data
+from chandlery.node.rpc.access import Hosts, is_address, is_loopback
+from chandlery.node.storage.keystore import node_address
+
+RUNG = "from manifests"
+SUFFIXES = {"systemd": ".service", "compose": ".compose.yaml", "kubernetes": ".yaml"}
+
+
+def add_node(directory: Path, form: str, folder: Path, host: str | None) -> list[Path]:
+    """Write a node's manifest into `folder`, and add the node to the descriptor there.
+
+    `host` is the address at which clients reach the node. Returns the paths of the
+    written files. Raises NetworkError or ConfigError before anything is written.
+    """
+    directory = directory.resolve()
+    text, genesis = manifest(directory, form), load_genesis(directory)
+    url = client_url(load_config(directory, environment={}), form, host)
+    name, address = service_name(directory), node_address(directory)
+    role = "validator" if address in genesis.validators else "node"
+    own = {"name": name, "role": role, "address": hex_data(address)}
+    urls, components = _described(folder, hex_data(genesis.digest))
+    if components.get(name, own)["address"] != own["address"]:
+        raise NetworkError(f"{folder} has another node {name}; rename {directory}")
+    if any(known == url and other != name for other, known in urls.items()):
+        raise NetworkError(f"{folder} has another node at that address; set --host")
+    # The directory is private, because the descriptor's URLs may hold tokens.
+    folder.mkdir(parents=True, exist_ok=True)
+    folder.chmod(0o700)
+    write_file(folder / ".gitignore", "accounts.json\ndescriptor.json\n", 0o644)
+    written = [folder / f"{name}{SUFFIXES[form]}", folder / "descriptor.json"]
+    write_file(written[0], text, 0o644)
+    publish_target(
+        folder,
+        "chain",
+        RUNG,
+        protocol="jsonrpc",
+        urls=(urls | {name: url}).items(),
+        components=[*(components | {name: own}).values()],
+        durability=durability_of(len(genesis.validators)),
+        software={"chandlery": version("chandlery")},
+        control=None,
+        chain={
+            "chain_id": genesis.chain_id,
+            "genesis_hash": hex_data(genesis.digest),
+            "genesis": str(directory / "genesis.json"),
+        },
+    )
+    written[1].chmod(0o600)
+    # A network from `chandlery init` has funded accounts next to its nodes.
+    if (accounts := directory.parent / "accounts.json").is_file():
+        write_file(folder / accounts.name, read_bytes(accounts))
+        written.append(folder / accounts.name)
+    return written
+
+
+def client_url(config: NodeConfig, form: str, host: str | None) -> str:
+    """Return the URL at which the benchmark reaches a node that runs from a manifest.
+    Raises NetworkError if no port of the node would accept its requests.
+    """
+    public, rpc = config.public, config.rpc
+    if public.url and host is None:
+        return public.url
+    host = host or "127.0.0.1"
+    if public.port and (is_loopback(host) or not is_loopback(public.host)):
+        scheme = "https" if public.certificate else "http"
+        return f"{scheme}://{place_of(host, public.port)}"
+    # Container manifests offer the private port only on loopback: Compose publishes it
+    # there, and `kubectl port-forward` reaches it.
+    is_open = form == "systemd" and not is_loopback(rpc.host)
+    is_allowed = is_address(host) or Hosts(rpc.allowed_hosts).allow(host)
+    if not (is_allowed and (is_open or is_loopback(host))):
+        raise NetworkError(
+            f"the benchmark cannot use this node's private JSON-RPC port at {host}; "
+            "set `port` under [public] in its node.toml"
+        )
+    login = f"token:{quote(rpc.token, safe='')}@" if rpc.token else ""
+    return f"http://{login}{place_of(host, rpc.port)}"
+
+
+def _described(
+    folder: Path, genesis_hash: str
+) -> tuple[dict[str, str], dict[str, Any]]:
+    """Return the URLs and the components of the nodes that `folder` already holds."""
+    refusal = NetworkError(
+        f"{folder} is not empty and holds no manifests of this chain; choose another "
+        "--out"
+    )
+    if not folder.exists() or (folder.is_dir() and not any(folder.iterdir())):
+        return {}, {}
+    try:
+        known = read_json(folder / "descriptor.json")
+        if (known["rung"], known["chain"]["genesis_hash"]) != (RUNG, genesis_hash):
+            raise refusal
+        urls = {row["component"]: row["url"] for row in known["endpoints"]}
+        return urls, {row["name"]: row for row in known["components"]}
+    except (ValueError, LookupError, TypeError):
+        raise refusal from None

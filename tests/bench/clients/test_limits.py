@@ -1,0 +1,169 @@
+"""Tests of the chain client against nodes with batch, rate and pool limits."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from chandlery.bench.clients.http import Reply, RequestFailed
+from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.declared import Limits
+from chandlery.common.rpc_limits import POOL, RATE
+
+CALLS = [("echo", (number,)) for number in range(100)]
+
+
+def error(code: int, message: str, number: int | None = None) -> dict[str, Any]:
+    return {"id": number, "error": {"code": code, "message": message}}
+
+
+def echo(body: Any) -> Any:
+    if isinstance(body, list):
+        return [*map(echo, body)]
+    return {"id": body["id"], "result": body["params"][0]}
+
+
+class Node:
+    """A fake node. `refuse` returns its reply to a request, or None to echo it."""
+
+    def __init__(self, refuse: Callable[[Any], Reply | None], limits=None) -> None:
+        self.refuse, self.sizes = refuse, []
+        self.client = Nodes(["http://there"], limits=limits)
+        self.client._http = self
+
+    async def request(self, method: str, url: str, body: Any, **_: object) -> Reply:
+        self.sizes.append(len(body) if isinstance(body, list) else 0)
+        return self.refuse(body) or Reply(200, echo(body), {})
+
+
+@pytest.fixture(autouse=True)
+def waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Record the client's waits instead of sleeping."""
+    found: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        found.append(seconds)
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    return found
+
+
+TOO_LARGE = {
+    "geth": lambda b: (200, [error(-32600, "batch too large", b[0]["id"])]),
+    "one error in other words": lambda b: (200, [error(-32600, "no", b[0]["id"])]),
+    "besu": lambda b: (200, error(-32005, "Number of requests exceeds max batch size")),
+    "nethermind": lambda b: (503, error(-32005, "Batch size limit exceeded")),
+    "reth": lambda b: (200, error(-32010, "The batch request was too large")),
+    "a single object in other words": lambda b: (400, {"error": "no"}),
+    "chandlery": lambda b: (
+        200,
+        [error(-32600, "batch too large", c["id"]) for c in b],
+    ),
+    "a proxy": lambda b: (413, None),
+    "the first answers only": lambda b: (200, echo(b[:7])),
+    "no answers": lambda b: (200, []),
+    "cut-off JSON": lambda b: (200, None),
+    "geth's response size": lambda b: (
+        200,
+        echo(b[:7]) + [error(-32003, "response too large", c["id"]) for c in b[7:]],
+    ),
+}
+
+
+def limited(form: str, most: int) -> Node:
+    def refuse(body: Any) -> Reply | None:
+        is_large = isinstance(body, list) and len(body) > most
+        return Reply(*TOO_LARGE[form](body), {}) if is_large else None
+
+    return Node(refuse)
+
+
+@pytest.mark.parametrize("form", TOO_LARGE)
+async def test_batches_settle_on_the_limit_and_every_call_is_answered(form) -> None:
+    node = limited(form, 7)
+    assert await node.client.batch(0, CALLS) == [*range(100)]
+    node.sizes.clear()
+    assert await node.client.batch(0, CALLS[:16]) == [*range(16)]
+    assert node.sizes == [7, 7, 2]
+
+
+async def test_a_node_without_batches_gets_single_calls() -> None:
+    node = limited("besu", 0)
+    assert await node.client.batch(0, CALLS[:5]) == [*range(5)]
+    assert node.sizes[-5:] == [0] * 5
+
+
+async def test_an_unavailable_node_does_not_shrink_the_batches() -> None:
+    replies = [Reply(502, None, {})]
+    node = Node(lambda body: replies.pop() if replies else None)
+    assert all(isinstance(r, RpcRefusal) for r in await node.client.batch(0, CALLS[:9]))
+    await node.client.batch(0, CALLS[:9])
+    assert node.sizes == [9, 9]
+
+
+async def test_a_write_without_an_answer_may_have_had_an_effect() -> None:
+    with pytest.raises(RequestFailed) as failed:
+        await Node(lambda body: Reply(504, None, {})).client.send(0, ["0x01"])
+    assert failed.value.sent
+
+
+RATE_LIMITED = [
+    Reply(429, None, {}),
+    Reply(429, error(-32000, "slow down"), {"Retry-After": "3600"}),
+    Reply(200, error(-32005, "project ID request rate exceeded"), {}),
+]
+
+
+@pytest.mark.parametrize("reply", RATE_LIMITED)
+async def test_the_load_counts_a_rate_limit_and_the_setup_waits(reply, waits) -> None:
+    replies = [reply] * 3
+    node = Node(lambda body: replies.pop() if replies else None)
+    with pytest.raises(RpcRefusal) as refused:
+        await node.client.call(0, "echo", 1)
+    assert (refused.value.limit, waits) == (RATE, [])
+    assert await node.client.patient().call(0, "echo", 1) == 1
+    assert len(waits) == 2
+    [hit] = node.client.hits.take()
+    assert (hit["limit"], hit["requests"]) == (RATE, 1)
+
+
+async def test_each_refusal_with_retry_after_is_counted_once(waits) -> None:
+    replies = [Reply(429, None, {"Retry-After": "2"})] * 3
+    node = Node(lambda body: replies.pop() if replies else None)
+    assert await node.client.call(0, "echo", 1) == 1
+    assert (node.client.hits.take()[0]["requests"], min(waits) >= 2) == (3, True)
+
+
+@pytest.mark.parametrize("headers", [{}, {"Retry-After": "1"}])
+async def test_the_setup_splits_a_batch_above_the_burst_size(headers) -> None:
+    def refuse(body: Any) -> Reply | None:
+        return Reply(429, None, headers) if len(body) > 6 else None
+
+    assert await Node(refuse).client.patient().batch(0, CALLS) == [*range(100)]
+
+
+async def test_the_setup_gives_up_with_the_reason_of_the_node() -> None:
+    node = Node(lambda body: Reply(200, error(-32005, "daily request count"), {}))
+    with pytest.raises(RpcRefusal, match="daily"):
+        await node.client.patient().call(0, "echo", 1)
+
+
+async def test_only_what_a_full_pool_refused_is_sent_again() -> None:
+    def refuse(body: Any) -> Reply:
+        full = [error(-32000, "account limit exceeded", c["id"]) for c in body[4:]]
+        return Reply(200, echo(body[:4]) + full, {})
+
+    node = Node(refuse)
+    assert await node.client.patient().batch(0, CALLS[:10]) == [*range(10)]
+    assert node.sizes == [10, 6, 2]
+    refusals = await node.client.send(0, ["0x01"] * 5)
+    assert refusals == [None] * 4 + ["account limit exceeded"]
+    assert [hit["limit"] for hit in node.client.hits.take()] == [POOL]
+
+
+async def test_declared_limits_are_kept_without_trying_them(waits) -> None:
+    node = Node(lambda body: None, Limits(batch_calls=4, calls_per_s=6))
+    assert await node.client.batch(0, CALLS[:10]) == [*range(10)]
+    assert node.sizes == [4, 4, 2]
+    assert waits

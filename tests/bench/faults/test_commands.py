@@ -1,0 +1,159 @@
+"""Tests of faults that a scenario's shell commands inject and heal."""
+
+import asyncio
+import json
+import subprocess
+import sys
+from dataclasses import asdict
+from pathlib import Path
+
+import pytest
+
+from chandlery.bench.compare import target_errors
+from chandlery.bench.errors import BenchError
+from chandlery.bench.faults.commands import (
+    CommandFailed,
+    injected,
+    shown_output,
+    with_commands,
+    without_commands,
+)
+from chandlery.bench.workload.scenario import Fault, parse_scenario
+from chandlery.common.timing import wait_until
+
+MINE = "mine:chain=http://127.0.0.1:1"
+TEXT = """
+# inject = "curl -u ada:hunter2"
+[[fault]]
+kind = "kill"
+targets = ["mine"]
+inject = "stop --password hunter2"
+heal = '''start --password hunter2'''
+"""
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def fault(inject: str, heal: str = "touch healed", timeout_s: float = 60) -> Fault:
+    return Fault("kill", (), 0, inject=inject, heal=heal, command_timeout_s=timeout_s)
+
+
+async def test_the_fault_lasts_for_the_block_and_its_output_is_logged(tmp_path) -> None:
+    log = tmp_path / "log"
+    async with injected(
+        fault("echo down; touch broken", "rm broken; echo up >&2"), log, pytest.fail
+    ):
+        assert (tmp_path / "broken").exists()
+    assert not (tmp_path / "broken").exists()
+    assert log.read_text().splitlines()[1::2] == ["down", "up"]
+    assert log.stat().st_mode & 0o777 == 0o600
+
+
+async def test_a_failed_injection_is_healed(tmp_path) -> None:
+    with pytest.raises(CommandFailed, match="inject command exited with code 3"):
+        async with injected(fault("exit 3"), tmp_path / "log", pytest.fail):
+            pytest.fail("the fault was not injected")
+    assert (tmp_path / "healed").exists()
+
+
+async def test_commands_that_hang_are_stopped(tmp_path) -> None:
+    unhealed: list[str] = []
+    hanging = fault("sleep 600", "sleep 600", 0.1)
+    with pytest.raises(CommandFailed, match="inject command exceeded"):
+        async with injected(hanging, tmp_path / "log", unhealed.append):
+            pass
+    assert ["heal command exceeded" in reason for reason in unhealed] == [True]
+
+
+@pytest.mark.parametrize("inject", ["touch broken", "touch broken; sleep 600"])
+async def test_an_interrupted_fault_is_healed(tmp_path, inject) -> None:
+    async def hold() -> None:
+        async with injected(fault(inject), tmp_path / "log", pytest.fail):
+            await asyncio.Event().wait()
+
+    task = asyncio.create_task(hold())
+    await asyncio.to_thread(wait_until, (tmp_path / "broken").exists, "the fault", 60)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+    assert (tmp_path / "healed").exists()
+
+
+KILLED = """
+import asyncio, pathlib
+from chandlery.bench.faults.commands import injected
+from chandlery.bench.workload.scenario import Fault
+inject = "touch began; until [ -e go ]; do sleep 0.05; done; touch broken"
+async def main():
+    fault = Fault("kill", (), 0, inject=inject, heal="mv broken healed")
+    async with injected(fault, pathlib.Path("log"), print):
+        pass
+asyncio.run(main())
+"""
+
+
+def test_a_killed_benchmark_heals_after_the_injection_has_ended(tmp_path) -> None:
+    with subprocess.Popen([sys.executable, "-c", KILLED]) as process:
+        try:
+            wait_until((tmp_path / "began").exists, "the injection", 60)
+        finally:
+            process.kill()
+    (tmp_path / "go").touch()
+    wait_until((tmp_path / "healed").exists, "the healing", 60)
+    assert not (tmp_path / "broken").exists()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "PGPASSWORD=hunter2 psql",
+        "curl -u ada:hunter2 host",
+        "curl -H 'Authorization: Bearer hunter2' host",
+        "sshpass -p hunter2 ssh host",
+        "curl https://ada:hunter2@host/stop",
+        "stop --token='hunter2'",
+        'stop "${FROM_ENVIRONMENT}"',
+    ],
+)
+def test_secrets_that_a_command_prints_are_hidden(command, monkeypatch) -> None:
+    monkeypatch.setenv("FROM_ENVIRONMENT", "hunter2")
+    assert shown_output(command, "denied: hunter2") == "denied: ***"
+
+
+def test_a_stored_scenario_has_no_commands_and_runs_only_the_named_ones() -> None:
+    named = parse_scenario(TEXT, "own.toml")
+    stored = without_commands(named)
+    assert "hunter2" not in json.dumps(asdict(stored)) + repr(named.faults)
+    assert (
+        with_commands(parse_scenario(stored.source, "run"), named).faults
+        == named.faults
+    )
+    foreign = parse_scenario(TEXT.replace("stop", "rm -r"), "run")
+    assert with_commands(foreign, named).faults == named.faults
+    for scenario in (stored, foreign):
+        with pytest.raises(BenchError, match="--scenario FILE"):
+            with_commands(scenario, None)
+    with pytest.raises(BenchError, match="faults differ"):
+        with_commands(stored, parse_scenario(TEXT.replace("kill", "pause"), "other"))
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        (TEXT.replace('"mine"', '"single"'), "for external targets"),
+        (TEXT.replace('"stop --password hunter2"', '"***"'), "store no commands"),
+        ("[[external]]\ntarget = 'yours'", "external targets are: mine"),
+    ],
+)
+def test_commands_and_declarations_must_fit_the_targets(text, cause) -> None:
+    assert target_errors(parse_scenario(TEXT, "own"), [MINE, "single"], "own") == []
+    [error] = target_errors(parse_scenario(text, "own"), [MINE, "single"], "own")
+    assert cause in error
+
+
+@pytest.mark.parametrize("key", ["heal", "targets"])
+def test_a_command_needs_its_healing_and_its_target(key) -> None:
+    with pytest.raises(BenchError, match=key):
+        parse_scenario(TEXT.replace(f"\n{key}", "\n#"), "own.toml")

@@ -1,0 +1,97 @@
+"""Tests of what reports say about the trust and the resources of external targets."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chandlery.bench.analysis.advice import Case
+from chandlery.bench.analysis.run import RunResult, analyse_run, read_run
+from chandlery.bench.report.answer import advice_of, answer
+from chandlery.bench.report.figures import figures_of
+from chandlery.bench.report.page import page_of, publish, summary_lines, write_page
+from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write_json
+from tests.bench.made_run import make_series
+from tests.bench.report.test_headline import cell, rewrite
+
+CHAIN = "validators-4"
+BY_URL = {"rung": "by URL", "components": [], "control": None}
+
+
+def external(
+    root: Path, name: str, changes: dict[str, Any], chain_ms=900.0
+) -> RunFolder:
+    """Return a run of a server and a chain, in which the target `name` is external."""
+    run = make_series(root, {"single": [10.0] * 2, CHAIN: [chain_ms] * 2})
+    manifest = read_json(run.path / MANIFEST)
+    texts = [f"{n}:chain=FILE" if n == name else n for n in manifest["targets"]]
+    write_json(run.path / MANIFEST, manifest | {"target_texts": texts})
+    facts = read_json(run.target(name) / "target.json")
+    facts["descriptor"] |= changes
+    write_json(run.target(name) / "target.json", facts)
+    if facts["descriptor"]["control"] is None:
+        for samples in run.target(name).glob("*/components.jsonl"):
+            rewrite(samples, lambda lines: [])
+    return run
+
+
+def target_of(result: RunResult, name: str) -> dict[str, Any]:
+    return next(t for t in figures_of(result)["targets"] if t["name"] == name)
+
+
+@pytest.mark.parametrize(
+    ("consensus", "case", "tolerated"),
+    [
+        ({"validators": 4}, Case.BY_TRUST, "1 of 4"),
+        ({"validators": 3}, Case.NO_CHAIN, "0"),
+        ({"validators": 7, "protocol": "clique"}, Case.NO_CHAIN, "0"),
+        (None, Case.TRUST_UNKNOWN, "unknown"),
+    ],
+)
+def test_the_advice_follows_the_validators(
+    tmp_path, consensus, case, tolerated
+) -> None:
+    # The latencies are equal, so only the unmeasured CPU could favour the chain.
+    run = external(tmp_path, CHAIN, BY_URL | {"consensus": consensus}, chain_ms=10.0)
+    result = analyse_run(run)
+    advice = advice_of(result)
+    assert advice.case is case
+    assert case is Case.NO_CHAIN or advice.trusting.names == ("single",)
+    assert cell(result, "Byzantine", CHAIN) == tolerated
+    assert ("unknown" in answer(result)[0]) == (consensus is None)
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "part"),
+    [
+        (CHAIN, BY_URL, "all components"),
+        (
+            "single",
+            {"components": [{"name": "server1", "role": "web"}]},
+            "the external database",
+        ),
+    ],
+)
+def test_what_was_not_measured_enters_no_total(tmp_path, name, changes, part) -> None:
+    result = analyse_run(external(tmp_path, name, changes))
+    publish(result, tmp_path / "published")
+    for shown in (result, read_run(RunFolder.open(tmp_path / "published"))):
+        for row in ("CPU per order", "Disk writes"):
+            assert cell(shown, row, name) == "not measured"
+        figures = target_of(shown, name)
+        assert figures["not_measured"]["cpu_ms_per_order"] == part
+        assert figures["medians"]["low"]["cpu_ms_per_order"]["median"] is None
+        assert "cpu_ms_per_order" not in json.dumps(figures_of(shown)["ratios"])
+    page = write_page(result, tmp_path / "report.html").read_text()
+    for text in (page, page_of(result), "\n".join(summary_lines(result))):
+        assert "CPU and disk were not measured" in text
+
+
+def test_limits_that_several_generators_hit_are_added_up(tmp_path) -> None:
+    run = external(tmp_path, CHAIN, BY_URL)
+    line = json.dumps({"limit": "rate", "requests": 3, "message": "slow down"})
+    (run.trial(CHAIN, 1) / "observations.jsonl").write_text(f"{line}\n{line}\n")
+    result = analyse_run(run)
+    assert [hit["requests"] for hit in target_of(result, CHAIN)["limits_hit"]] == [6]
+    assert "rate limit 6 times" in " ".join(summary_lines(result))

@@ -1,0 +1,46 @@
+"""Tests of the descriptor that `chandlery node manifests --out` writes."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from chandlery.node.networks.layout import NetworkPlan, change_settings, create_network
+from tests.commands import called
+
+
+@pytest.fixture
+def net(tmp_path: Path) -> Path:
+    create_network(tmp_path / "net", NetworkPlan(2, rpc_port=0, p2p_port=0, accounts=2))
+    return tmp_path / "net"
+
+
+def add(node: Path, out: Path, *words: str):
+    return called("node", "manifests", str(node), "--out", str(out), *words)
+
+
+def test_nodes_are_added_once_with_their_public_addresses(net, tmp_path) -> None:
+    out = tmp_path / "out"
+    for name, host in (("node1", "old"), ("node2", "two"), ("node1", "one")):
+        change_settings(net / name / "node.toml", {"public.port": 8080})
+        assert (
+            add(net / name, out, "--host", host, "--format", "compose").returncode == 0
+        )
+    described = json.loads((out / "descriptor.json").read_text())
+    urls = [endpoint["url"] for endpoint in described["endpoints"]]
+    assert urls == ["http://one:8080", "http://two:8080"]
+    assert [part["role"] for part in described["components"]] == ["validator"] * 2
+    assert (out / "chandlery-node2.compose.yaml").is_file()
+    assert (out / "accounts.json").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_host_at_which_the_node_does_not_listen_is_refused(net, tmp_path) -> None:
+    done = add(net / "node1", tmp_path / "out", "--host", "203.0.113.7")
+    assert (done.returncode, "[public]" in done.stderr) == (2, True)
+    assert not (tmp_path / "out").exists()
+
+
+def test_the_descriptor_of_a_local_network_is_not_overwritten(net) -> None:
+    before = sorted(net.iterdir())
+    assert "choose another --out" in add(net / "node1", net).stderr
+    assert sorted(net.iterdir()) == before
