@@ -140,4 +140,4 @@ def _per_order(result: RunResult, target: TargetResult, name: str) -> Iterator[s
         ([part.sent_bytes_per_order for part in parts], 1000),
     ):
         known = [value / unit for value in values if value is not None]
-        yield number(median(known)) if known else NOT_MEASURED
+        yield number(round(median(known), 2)) if known else NOT_MEASURED

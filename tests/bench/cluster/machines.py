@@ -113,10 +113,16 @@ class Machines:
             self.start_worker(number)
         self.wait_for_workers()
 
-    def start_worker(self, number: int) -> None:
+    def start_worker(self, number: int, variables: str = "") -> None:
+        """Start a machine's worker, replacing any that is running."""
+        if (running := self.workers.get(number)) is not None:
+            running.terminate()
+            running.wait(DEADLINE_S)
         command = command_of_guide("dask worker").replace("host2", f"host{number}")
         command = command.replace("--host 10.0.0.2", f"--host 10.0.0.{number}")
-        self.workers[number] = self.start(number, f"exec {command} 2>> worker.log")
+        self.workers[number] = self.start(
+            number, f"exec env {variables} {command} 2>> worker.log"
+        )
 
     def wait_for_workers(self) -> None:
         self.run(1, f'python -c "{COUNT_WORKERS}"')

@@ -261,3 +261,24 @@ def test_faults_reach_the_hosts_that_the_scenario_chose(
         if kind != "crash":
             assert {*hit} == {name for name in placed if placed[name] == placed[hit[0]]}
     assert found["cluster"]["placements"]["redundant"]["balancer"] == "host2"
+
+
+@pytest.mark.long
+def test_the_preflight_finds_other_versions_and_missing_programs(
+    cluster: Machines,
+) -> None:
+    for number, name in ((3, "orjson"), (4, "chandlery")):
+        metadata = cluster.folder(number) / f"other/{name}-0.0.1.dist-info/METADATA"
+        metadata.parent.mkdir(parents=True)
+        metadata.write_text(f"Name: {name}\nVersion: 0.0.1\n")
+        cluster.start_worker(number, "PYTHONPATH=$HOME/other")
+    cluster.start_worker(5, "CHANDLERY_HAPROXY_BIN=$HOME/nowhere")
+    cluster.wait_for_workers()
+    scenario(cluster, "")
+    said = cluster.run(1, COMPARE, code=2).stderr
+    for number in (3, 4, 5):
+        cluster.start_worker(number)
+    cluster.wait_for_workers()
+    assert "0.0.1 on host3" in said
+    assert "host4: it has chandlery 0.0.1" in said
+    assert re.search("host5: .*no program haproxy", said)
