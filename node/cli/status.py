@@ -248,11 +248,8 @@ def _running_nodes_advice(directory: Path) -> str:
 
 def _remedy_for_silence(place: "NodePlace") -> str:
     """Return advice for a node of a local network that does not respond."""
-    from chandlery.common.processes.control import (
-        CONTROL_SOCKET,
-        ControlError,
-        call_control,
-    )
+    from chandlery.common.processes.children import ControlError
+    from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 
     network, log = place.directory.parent, place.directory / "logs/node.log"
     where = quote(str(network))
