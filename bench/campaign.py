@@ -386,11 +386,14 @@ def save_target(folder: RunFolder, state: TargetState) -> None:
 
 def how_to_go_on(run: Path) -> str:
     """Return a hint with the command that resumes a run."""
-    generators = None
+    manifest = {}
     with suppress(BenchError):  # The hint is still useful without the manifest.
-        generators = read_json(run / MANIFEST).get("generators")
+        manifest = read_json(run / MANIFEST)
+    generators = manifest.get("generators")
     flags = {ELSEWHERE: " --workers ADDRESS", IN_CLUSTER: " --cluster ADDRESS"}
     flag = flags.get(generators["where"], "") if generators else ""
+    if any(f.get("inject") for f in manifest.get("scenario", {}).get("faults", ())):
+        flag += " --scenario FILE"
     return f"Resume with: chandlery compare --resume {quote(str(run))}{flag}"
 
 
@@ -683,7 +686,10 @@ class Campaign:
             self._terminal.say(f"ready after {start_s:.1f} s")
             yield running
         except asyncio.CancelledError:
-            self._terminal.say("interrupted; the target is being stopped and removed")
+            if not spec.is_remote:
+                self._terminal.say(
+                    "interrupted; the target is being stopped and removed"
+                )
             raise
         finally:
             self._terminal("stopping")

@@ -72,13 +72,15 @@ class Backoff:
 
     def __init__(self, patience_s: float) -> None:
         self._left_s = patience_s
+        self._end_s = time.monotonic() + patience_s
         self._next_s = FIRST_WAIT_S
 
     def wait_s(self, at_least_s: float | None = None) -> float | None:
         """Return the seconds to wait, or None if that would exceed the patience."""
         wait_s = max(self._next_s, at_least_s or 0.0)
         self._next_s = min(2 * self._next_s, WAIT_S_MAX)
-        self._left_s -= wait_s
+        # The attempts themselves also use up patience.
+        self._left_s = min(self._left_s, self._end_s - time.monotonic()) - wait_s
         return wait_s if self._left_s >= 0 else None
 
 

@@ -114,7 +114,8 @@ class Nodes:
         self._limits = [NodeLimits(self.limits) for _ in self.urls]
         self.hits = Hits()
         self._patience_s = 0.0
-        self._throttled: set[int] = set()
+        self.throttled_s: dict[int, float] = {}
+        """The monotonic time at which each node last reported its rate limit."""
         self._client = client
         self._http = HttpClient(list(urls), client)
         self._out = [False] * len(self.urls)
@@ -147,7 +148,7 @@ class Nodes:
         """
         if rate := self.limits.calls_per_s:
             return max(HEIGHT_POLL_S, 1 / (POLL_SHARE * rate))
-        return POLL_S if node in self._throttled else HEIGHT_POLL_S
+        return POLL_S if node in self.throttled_s else HEIGHT_POLL_S
 
     def apart(self) -> "Nodes":
         """Return a copy of this client with a separate connection pool.
@@ -274,7 +275,7 @@ class Nodes:
         if refusal.limit in PASSING:
             self.hits.add(refusal.limit, str(refusal))
         if refusal.limit == RATE:
-            self._throttled.add(node)
+            self.throttled_s[node] = time.monotonic()
 
     async def send(self, node: int, raws: Sequence[str]) -> list[str | None]:
         """Submit signed transactions to a node. For each one, return None if it was
@@ -300,7 +301,7 @@ class Nodes:
         request, calls = self._http.request, body if isinstance(body, list) else [body]
         if is_write := calls[0]["method"] == SEND:
             request = partial(request, is_write=True)
-        limits = self._limits[node]
+        limits, asked_s = self._limits[node], 0.0
         for attempt in range(1, RETURNS_MAX + 1):
             if limits.pace is not None and await limits.wait_for_turn(len(calls)):
                 self.hits.add(RATE, f"{self.limits.calls_per_s} calls/s, as declared")
@@ -314,7 +315,7 @@ class Nodes:
             if reply.status == HTTPStatus.OK and reply.body is not None:
                 return reply.body
             answer, wait_s = _answer_in(reply, is_write), reply.retry_after_s
-            if wait_s is None or wait_s > PATIENCE_S:
+            if wait_s is None or (asked_s := asked_s + wait_s) > PATIENCE_S:
                 break
             # The caller counts the last refusal.
             if attempt < RETURNS_MAX:
@@ -492,14 +493,20 @@ async def all_reach(nodes: Nodes, height: int) -> None:
 
 
 async def _height(nodes: Nodes, node: int) -> int | str:
-    """Return a node's height, or the error text if it does not report one."""
-    try:
-        async with asyncio.timeout(ANSWER_S):
-            return int(await nodes.call(node, "eth_blockNumber"), 16)
-    except TimeoutError:
-        return f"nothing within {ANSWER_S:g} s"
-    except (RequestFailed, RpcRefusal, TypeError, ValueError) as error:
-        return str(error)
+    """Return a node's height, or the error text if it does not report one. A node that
+    reports its rate limit gets more time than a silent one.
+    """
+    end_s = time.monotonic() + PATIENCE_S
+    while (began_s := time.monotonic()) < end_s:
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                return int(await nodes.call(node, "eth_blockNumber"), 16)
+        except TimeoutError:
+            if nodes.throttled_s.get(node, 0.0) < began_s:
+                return f"nothing within {ANSWER_S:g} s"
+        except (RequestFailed, RpcRefusal, TypeError, ValueError) as error:
+            return str(error)
+    return f"it stayed at its rate limit for {PATIENCE_S:g} s"
 
 
 RECONNECT_S = 0.5

@@ -123,7 +123,7 @@ def _machines(result: RunResult) -> str:
         )
     parts = [f"Local components shared {machine}"]
     if remote:
-        parts.append(f"{listed(remote)} ran on unknown hardware and was not restarted")
+        parts.append(f"{listed(remote)} ran on unknown hardware, without restarts")
     if far is not None:
         parts.append(
             f"latency includes the network to {far['count']} remote generators"

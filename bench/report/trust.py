@@ -40,13 +40,16 @@ def trust_of(descriptor: Descriptor) -> Trust:
     """Return whom a deployment's users must trust, and which failures it tolerates."""
     durability = descriptor.durability
     if descriptor.world == "central":
-        return Trust("the operator", _crashes_tolerated(descriptor), "0", durability)
+        crashes = _crashes_tolerated(descriptor)
+        if descriptor.has_external_database:
+            crashes += f"; {UNKNOWN} for the external database"
+        return Trust("the operator", crashes, "0", durability)
     count, faulty = validators_of(descriptor), liars_survived(descriptor)
     if not count:
         return Trust(UNKNOWN, UNKNOWN, UNKNOWN, durability)
     source = f" ({descriptor.consensus.source})" if descriptor.consensus else ""
-    crashes = faulty if is_bft(descriptor) else (count - 1) // 2
-    crash = f"any {crashes} of {count} validators" if crashes else "none"
+    spare = faulty if is_bft(descriptor) else (count - 1) // 2
+    crash = f"any {spare} of {count} validators" if spare else "none"
     if not faulty:
         return Trust(f"every validator's operator{source}", crash, "0", durability)
     return Trust(

@@ -547,7 +547,8 @@ def restored(kind: Any, data: Any) -> Any:
         return kind(**{name: restored(hints[name], data[name]) for name in known})
     if kind in (int, float) or (isinstance(kind, type) and issubclass(kind, Enum)):
         return kind(data)
-    return kind() if data is None and isinstance(kind, type) else data
+    is_class = isinstance(kind, type) and kind is not Any
+    return kind() if data is None and is_class else data
 
 
 def read_typed(path: Path, kind: Any, what: str) -> Any:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from chandlery.bench.clients.http import Reply, RequestFailed
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.clients.nodes import Nodes, RpcRefusal, newest_height
 from chandlery.bench.declared import Limits
 from chandlery.common.rpc_limits import POOL, RATE
 
@@ -147,6 +147,16 @@ async def test_the_setup_gives_up_with_the_reason_of_the_node() -> None:
     node = Node(lambda body: Reply(200, error(-32005, "daily request count"), {}))
     with pytest.raises(RpcRefusal, match="daily"):
         await node.client.patient().call(0, "echo", 1)
+
+
+async def test_a_rate_limit_may_outlast_the_timeout_for_a_height(monkeypatch) -> None:
+    replies = [
+        Reply(200, {"result": "0x7"}, {}),
+        Reply(429, None, {"Retry-After": "60"}),
+    ]
+    monkeypatch.setattr(asyncio, "sleep", lambda _: asyncio.Event().wait())
+    monkeypatch.setattr("chandlery.bench.clients.nodes.ANSWER_S", 0.01)
+    assert await newest_height(Node(lambda body: replies.pop()).client.patient()) == 7
 
 
 async def test_only_what_a_full_pool_refused_is_sent_again() -> None:

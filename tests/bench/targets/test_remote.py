@@ -161,10 +161,15 @@ def test_a_chain_from_manifests_is_measured_under_a_commanded_fault(
     assert not [
         p for p in run.rglob("*") if p.is_file() and b"hunter2" in p.read_bytes()
     ]
+    assert chandlery("bench", "publish", run, "--to", tmp_path / "page").returncode == 0
+    assert "not measured" in (tmp_path / "page/README.md").read_text()
     for again in (("bench", "reproduce", run), ("compare", "--resume", run)):
         refused = chandlery(*again)
         assert (refused.returncode, "--scenario FILE" in refused.stderr) == (2, True)
     assert (tmp_path / "done").read_text() == "down hunter2\nup\n"
+    allowed = ("--scenario", tmp_path / "own.toml", "--out", tmp_path / "again")
+    assert chandlery("bench", "reproduce", run, *allowed).returncode == 0
+    assert (tmp_path / "done").read_text() == "down hunter2\nup\n" * 2
 
 
 def test_failing_commands_are_not_counted_against_the_target(
