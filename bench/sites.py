@@ -237,13 +237,13 @@ def _why(
 
     if wished:
         stand = (f"{name} in {sites[at].name}" for name, at in site_of.items())
-        return f"As the scenario has it: {', '.join(stand)}."
+        return f"The scenario places {', '.join(stand)}."
     if validators := of_role.get(VALIDATOR):
         if len(validators) == 1:
-            return f"The only validator stands in {where(validators)}."
+            return f"The only validator is in {where(validators)}."
         return (
-            f"The validators are spread over {where(validators)}, so that as few as "
-            "can be fall with a place; customers ask the nearest."
+            f"The validators are spread over {where(validators)}, so that a site "
+            "outage hits as few as possible. Clients use the nearest validator."
         )
     balancers = of_role.get(BALANCER, ())
     if len({site_of[name] for name in balancers}) > 1:
@@ -258,17 +258,17 @@ def _why(
         )
     centre = sites[centre_of(sites)].name
     first, *copies = of_role.get(DATABASE, [""])
-    parts = "the server stands" if not first else "web servers and database stand"
+    parts = "The web servers and the database are" if first else "The server is"
     if copies:
-        parts = "web servers and primary database stand"
-    told = f"In {centre} {parts}, the shortest way for all customers together"
-    if not copies:
-        told += "; orders are lost with that place"
-    else:
+        parts = "The web servers and the primary database are"
+    told = f"{parts} in {centre}, the site nearest to the clients on average. "
+    if copies:
         told += (
-            f"; the standbys in {where(copies)}, so that an acknowledged order "
-            "outlives any one place"
+            f"The standbys are in {where(copies)}, so an acknowledged order survives "
+            "the loss of any one site"
         )
+    else:
+        told += "Losing that site loses the orders"
     if edges := of_role.get(EDGE):
-        told += f"; pages, but no prices, come from edges in {where(edges)}"
+        told += f". Edge caches in {where(edges)} serve pages, but not prices"
     return f"{told}."

@@ -15,6 +15,7 @@ change at any time.
 import argparse
 import fcntl
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -49,11 +50,13 @@ the code that only formats results.
 ORIGIN = "origin.json"
 FINISHED = "finished"
 ATTEMPTS = 2
-"""Number of times that a benchmark run is started or resumed while one of its targets
-cannot be measured. A resumed run keeps all of its completed trials.
+"""Maximum number of times that a benchmark run is started or resumed while it is
+incomplete. A resumed run keeps every valid trial, and measures only what is lacking.
 """
 DEFAULT_INSTALLATION = {"CHANDLERY_INTERPRETED": "1", "PYTHONDONTWRITEBYTECODE": ""}
 """Environment variables that cache bytecode and ignore a compiled node."""
+SETTING = re.compile(r"CHANDLERY_.*(?<!_BIN)")
+"""The environment variables that override defaults, except for programs' paths."""
 STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 STOPPED = 128  # Exit codes from 128 up mean that a signal stopped the command.
 
@@ -135,7 +138,7 @@ class Runner:
         """Run a module and return its exit code. A signal is passed on to the module,
         and raises KeyboardInterrupt once the module has stopped its servers.
         """
-        own = {k: v for k, v in os.environ.items() if not k.startswith("CHANDLERY_")}
+        own = {k: v for k, v in os.environ.items() if not SETTING.fullmatch(k)}
         stops = [s for s in STOPS if signal.getsignal(s) is not signal.SIG_IGN]
         received: list[int] = []
         children: list[subprocess.Popen[bytes]] = []
@@ -192,11 +195,15 @@ def measure_scenario(name: str, folder: Path, run: Runner) -> None:
         code = run("chandlery", "compare", *how)
         if code == Exit.STORAGE or not (latest / "report.html").is_file():
             raise BenchError(f"the run of '{name}' broke off with exit code {code}")
-        targets = read_json(latest / FIGURES)["targets"]
-        missing = [f"{t['name']}: {t['missing']}" for t in targets if t["missing"]]
-        if not missing:
+        figures = read_json(latest / FIGURES)
+        # An error that a target survived may still have cut its load sweep short.
+        states = map(read_json, latest.glob("targets/*/target.json"))
+        had_errors = any(state["failures"] for state in states)
+        if figures["valid"] and figures["complete"] and not had_errors:
             return
-    raise BenchError(f"'{name}' could not measure {'; '.join(missing)}")
+    targets = figures["targets"]
+    if missing := [f"{t['name']}: {t['missing']}" for t in targets if t["missing"]]:
+        raise BenchError(f"'{name}' could not measure {'; '.join(missing)}")
 
 
 def measure(root: Path, work: Path, run: Runner) -> dict[str, Any]:

@@ -410,7 +410,13 @@ def test_a_quick_run_is_one_trial_a_target_with_the_seed_that_was_asked() -> Non
 
 def test_the_standard_size_is_expected_to_end_within_an_hour() -> None:
     assert expected_minutes(STANDARD, STANDARD.targets) <= 60
-    assert STANDARD.time_budget_s <= 4200
+
+
+@pytest.mark.parametrize("name", ["standard", "world", "holiday"])
+def test_a_published_scenario_has_time_to_repeat_invalid_trials(name: str) -> None:
+    scenario = load_scenario(find_scenario(name))
+    expected_s = 60 * expected_minutes(scenario, scenario.targets)
+    assert scenario.time_budget_s >= 2 * expected_s
 
 
 def test_expectations_follow_what_trials_have_taken() -> None:

@@ -58,11 +58,17 @@ class FakeRunner:
         if outcome != "crash":
             missing = "no such program" if outcome == "missing" else None
             targets = [{"name": "single", "missing": missing}]
-            write_json(run / "figures.json", {"targets": targets})
+            is_valid = outcome not in ("missing", "invalid")
+            figures = {"valid": is_valid, "complete": is_valid, "targets": targets}
+            write_json(run / "figures.json", figures)
+            state = {"failures": ["timed out"] * (outcome == "error")}
+            write_json(RunFolder(run).target("single") / "target.json", state)
             (run / "report.html").touch()
         if outcome == "interrupt":
             raise KeyboardInterrupt
-        return {"crash": 1, "failed check": 1, "missing": 5}.get(outcome, 0)
+        return {"crash": 1, "failed check": 1, "missing": 5, "invalid": 5}.get(
+            outcome, 0
+        )
 
 
 def test_an_interrupted_run_continues_and_no_finished_one_is_repeated(root, work):
@@ -93,6 +99,14 @@ def test_a_target_that_cannot_be_measured_gets_one_more_attempt(root, work):
     with pytest.raises(BenchError, match="single: no such program"):
         measure(root, work, run)
     assert run.calls[3:] == ["holiday", "resume holiday", "world", "resume world"]
+
+
+@pytest.mark.parametrize("outcome", ["invalid", "error"])
+def test_an_incomplete_run_is_resumed_once_and_then_kept(root, work, outcome):
+    run = FakeRunner(world=[outcome] * 3)
+    measure(root, work, run)
+    measure(root, work, run)
+    assert run.calls == [*STEPS[:5], "resume world", "standard"]
 
 
 @pytest.mark.parametrize("name", ["node/main.py", "node/new.py"])

@@ -59,7 +59,7 @@ def test_places_stand_against_architectures(result: RunResult) -> None:
     assert len(place_lines(result)) == 2
     section = places_section(result)
     assert [type(b) for b in section.blocks if isinstance(b, Chart)] == [Chart]
-    assert "shortest way" in as_html(section.blocks)
+    assert "nearest to the clients" in as_html(section.blocks)
 
 
 def test_real_packets_are_claimed_only_where_every_trial_had_them(
