@@ -387,6 +387,9 @@ def _other_failures(result: RunResult, experiments: Sequence[Experiment]) -> lis
 
 def trial_line(trial: TrialResult) -> str:
     """Return the progress line for a valid trial that has just ended."""
+    if "place_order" not in trial.operations:
+        read_ms = BY_NAME["browse_latency_ms_p50"].figure(trial)
+        return f"catalogue read p50 {milliseconds(read_ms)}"
     parts = [f"{number(trial.goodput_orders_per_s)} orders/s"]
     if (p50 := BY_NAME["order_latency_ms_p50"].figure(trial)) is not None:
         parts.append(f"p50 {milliseconds(p50)}")

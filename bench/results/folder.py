@@ -525,6 +525,8 @@ def restored(kind: Any, data: Any) -> Any:
     Missing dataclass fields take their defaults. Some objects, such as histograms, are
     stored as null. Those objects are restored as empty instances.
     """
+    if kind is Any:
+        return data
     inner = get_args(kind)
     origin = get_origin(kind)
     if origin in (Union, UnionType):
