@@ -285,9 +285,10 @@ def _percentile_plot(
 ) -> tuple[Plot, Table]:
     """Plot each target's (quantile, milliseconds) pairs, and list them in a table."""
     told = [(name, q, ms) for name, curve in curves.items() for q, ms in curve]
-    nines = [(_nines(nine), f"{nine * 100:g} %") for nine in NINES]
     far = max((_nines(q) for _, q, _ in told), default=1.0) * 1.03
-    ticks = [tick for tick in nines if tick[0] <= far]
+    # The label of p95 has room only on an axis that ends before p99.
+    labelled = NINES if far >= _nines(0.99) else (0.5, 0.9, 0.95)
+    ticks = [(_nines(q), f"{q * 100:g} %") for q in labelled if _nines(q) <= far]
     plot = Plot(
         Axis("percentile", 0, far, ticks),
         logarithmic("latency, ms (log)", (ms for *_, ms in told)),
