@@ -31,7 +31,8 @@ number of blocks to measure.
 """
 DEVCHAIN_ORDERS = 2_000
 RESETS = 2_000
-SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS = 10_000, 100_000
+SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS = 40_000, 200_000
+"""The shorter chain has a block for each query, so that no query is repeated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,13 +85,13 @@ def history() -> Iterator[Figure]:
         return Figure("history_figures", metric, value, "times")
 
     with tempfile.TemporaryDirectory() as folder:
-        costs, queried = [], SHORT_CHAIN_ORDERS // tool.BLOCK_ORDERS
+        costs = []
         for count in (SHORT_CHAIN_ORDERS, LONG_CHAIN_ORDERS):
             directory, height = Path(folder) / str(count), count // tool.BLOCK_ORDERS
             tool.write_chain(directory, count)
             with tool.running(directory) as node:
                 node.wait_until_indexed(height)
-                costs.append(tool.read_costs(node, queried))
+                costs.append(tool.read_costs(node, height))
         lengths = f"{LONG_CHAIN_ORDERS:,} orders relative to {SHORT_CHAIN_ORDERS:,}"
         queries = ("an old order's logs", "an old balance")
         for query, short, long in zip(queries, *costs, strict=True):

@@ -313,8 +313,8 @@ def durability_of(n: int) -> str:
     """Describe how durable an acknowledged write is on a chain of `n` validators."""
     return (
         f"acknowledged means final: {quorum(n)} of {n} validators hold the block's "
-        f"body on disk (fsync) and signed for it; "
-        f"lying validators survived: {faulty_max(n)}"
+        f"body on disk (fsync) and have signed it; "
+        f"Byzantine validators tolerated: {faulty_max(n)}"
     )
 
 
