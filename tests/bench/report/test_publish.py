@@ -64,7 +64,7 @@ def test_each_limit_of_a_published_run_stands_once(runs) -> None:
     index = pages[republish.RESULTS / "README.md"]
     for run in runs.values():
         both = index + pages[run.folder / "README.md"]
-        assert {both.count(line) for line in limits_of(run)} == {1}
+        assert {both.count(f"\n- {line}") for line in limits_of(run)} == {1}
 
 
 def test_the_readme_says_which_figures_were_not_measured(tmp_path: Path) -> None:
