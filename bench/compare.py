@@ -167,7 +167,7 @@ def with_cluster(request: "Request", terminal: Terminal) -> "Request":
 
 def _named(arguments: argparse.Namespace) -> Scenario | None:
     """Return the scenario that the user named for a stored run, if any."""
-    if arguments.scenario is None:
+    if getattr(arguments, "scenario", None) is None:
         return None
     return load_scenario(
         find_scenario(arguments.scenario), getattr(arguments, "sites", "")
@@ -266,9 +266,10 @@ def reproduce(arguments: argparse.Namespace) -> int:
     terminal = Terminal()
     terminal.say(headed("This differs from then in", about, "nothing recorded").strip())
     stored = parse_scenario(source, "manifest's scenario")
-    if arguments.scenario and not any(fault.inject for fault in stored.faults):
+    named = _named(arguments)
+    if named and not any(fault.inject for fault in stored.faults):
         raise BenchError("--scenario is for runs whose faults had shell commands")
-    scenario = with_commands(stored, _named(arguments))
+    scenario = with_commands(stored, named)
     request = Request(
         scenario,
         texts,
