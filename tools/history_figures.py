@@ -44,8 +44,9 @@ from tools.engine_figures import CHAIN_ID, ORDERS, Orders
 
 PROGRAM = (sys.executable, "-m", "chandlery")
 BLOCK_ORDERS = 100
-QUERIES = 2_000
-LIVE_ORDERS = 20_000
+QUERIES = 400
+BATCH_CALLS = 50
+LIVE_ORDERS = 10_000
 DEADLINE_S = 1_200.0
 STEPS = ("write", "reads", "replay", "snapshots", "index")
 ORDER_CODE = bytes.fromhex(
@@ -147,20 +148,21 @@ def read_costs(node: Running, blocks: int) -> tuple[float, float]:
     """Measure the node's CPU seconds per query for two kinds of historical query.
 
     The first result is for an old order's logs, and the second is for an old account
-    balance. The queries cover the heights 1 to `blocks`.
+    balance. The queries are spread evenly over the heights 1 to `blocks`.
     """
-    url, buyer = node.url, f"0x{Orders().keys[1].address.hex()}"
-    heights = [1 + at % blocks for at in range(QUERIES)]
+    buyer = f"0x{Orders().keys[1].address.hex()}"
+    heights = [1 + at * blocks // QUERIES for at in range(QUERIES)]
+    order = {"address": f"0x{ORDERS.hex()}", "fromBlock": "0x0"}
+    filters = [
+        [{**order, "topics": [f"0x{0xAA:064x}", f"0x{at * BLOCK_ORDERS:064x}"]}]
+        for at in heights
+    ]
     began = node.cpu_s()
-    for height in heights:
-        topics = [f"0x{0xAA:064x}", f"0x{height * BLOCK_ORDERS:064x}"]
-        wanted = {"address": f"0x{ORDERS.hex()}", "topics": topics, "fromBlock": "0x0"}
-        [found] = call(url, "eth_getLogs", wanted)
-        if found["blockNumber"] != hex(height):
-            raise RuntimeError(f"the order of block {height} was not found there")
+    found = _batch(node.url, "eth_getLogs", filters)
     between = node.cpu_s()
-    for height in heights:
-        call(url, "eth_getBalance", buyer, hex(height))
+    _batch(node.url, "eth_getBalance", [[buyer, hex(at)] for at in heights])
+    if [int(log["blockNumber"], 16) for [log] in found] != heights:
+        raise RuntimeError("an order was not found in its block")
     return (between - began) / QUERIES, (node.cpu_s() - between) / QUERIES
 
 
@@ -190,26 +192,29 @@ def index_share(node: Running, count: int) -> float:
     batches = [orders.take(500) for _ in range(LIVE_ORDERS // 500)]
     total, index = node.cpu_s(), node.index_cpu_s()
     for raws in batches:
-        last = _send(url, raws)
+        hexes = [[f"0x{raw.hex()}"] for raw in raws]
+        last = _batch(url, "eth_sendRawTransaction", hexes)[-1]
         while not (receipt := call(url, "eth_getTransactionReceipt", last)):
             time.sleep(0.02)
     node.wait_until_indexed(int(receipt["blockNumber"], 16))
     return (node.index_cpu_s() - index) / (node.cpu_s() - total)
 
 
-def _send(url: str, raws: Sequence[bytes]) -> Any:
-    """Send raw transactions in one JSON-RPC batch, and return the hash of the last
-    one.
+def _batch(url: str, method: str, calls: Sequence[object]) -> list[Any]:
+    """Call a JSON-RPC method once with each list of parameters in `calls`, in batches.
+    Return the results.
     """
-    request = {"jsonrpc": "2.0", "method": "eth_sendRawTransaction"}
-    batch = [
-        {**request, "id": at, "params": [f"0x{raw.hex()}"]}
-        for at, raw in enumerate(raws)
-    ]
-    headers = {"Content-Type": "application/json"}
-    post = urllib.request.Request(url, json.dumps(batch).encode(), headers)
-    with urllib.request.urlopen(post) as response:
-        return [answer["result"] for answer in json.load(response)][-1]
+    results = []
+    for first in range(0, len(calls), BATCH_CALLS):
+        batch = [
+            {"jsonrpc": "2.0", "id": at, "method": method, "params": params}
+            for at, params in enumerate(calls[first : first + BATCH_CALLS])
+        ]
+        headers = {"Content-Type": "application/json"}
+        post = urllib.request.Request(url, json.dumps(batch).encode(), headers)
+        with urllib.request.urlopen(post) as response:
+            results += [answer["result"] for answer in json.load(response)]
+    return results
 
 
 def measure(folder: Path, small: int, steps: Sequence[str]) -> None:
@@ -222,7 +227,7 @@ def measure(folder: Path, small: int, steps: Sequence[str]) -> None:
     for count, directory in chains.items() if "reads" in steps else ():
         with running(directory) as node:
             node.wait_until_indexed(count // BLOCK_ORDERS)
-            history, balance = read_costs(node, small // BLOCK_ORDERS)
+            history, balance = read_costs(node, count // BLOCK_ORDERS)
         print(
             f"{count:,} orders: an old order's history {history * 1e3:.2f} ms, "
             f"an old balance {balance * 1e3:.2f} ms"
