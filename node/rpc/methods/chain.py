@@ -198,7 +198,9 @@ class ChainMethods:
             number = self._chain.height_of(block_id)
             return None if number is None else self._chain.certificate(number)
 
-        encoded = await self._chain.read(find)
+        # An older certificate is read from disk with its block, which may be large.
+        read = self._chain.read if block_id == LATEST else self._chain.read_history
+        encoded = await read(find)
         if encoded is None:
             return None
         certificate = CommitCertificate.decode(encoded)

@@ -83,6 +83,7 @@ async def test_old_blocks_and_states_are_never_read_on_the_event_loop(
         await rpc(node, "eth_feeHistory", "0x40", "0x200", [50])
         await rpc(node, "eth_getLogs", logs_filter(100))
         await rpc(node, "qbft_getValidatorsByBlockNumber", "0x50")
+        await rpc(node, "qbft_getCommitCertificate", "0x60")
         await rpc(node, "eth_getTransactionReceipt", transaction_of(history, 110))
         await rpc(node, "debug_traceTransaction", transaction_of(history, 120))
         await rpc(node, "qbft_getReceiptProof", transaction_of(history, 130))
