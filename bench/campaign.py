@@ -416,6 +416,7 @@ class Campaign:
         self.beside = BackgroundInstall()
         self.pool: WorkerPool | None = None
         self.cluster: Cluster | None = None
+        self._started = ""  # The name of the target that was started last.
         self._measuring: Path | None = None  # The folder of the unfinished measurement.
         self._scenario = scenario
         self._folder = folder
@@ -489,13 +490,10 @@ class Campaign:
         """Record the loss of a worker, and set the unfinished measurement aside."""
         if (folder := self._measuring) is not None:
             _discard(folder)
-            self._manifest.setdefault("lost_workers", []).append(
-                {
-                    "target": folder.parent.name,
-                    "trial": folder.name,
-                    "reason": str(lost),
-                }
-            )
+        trial = "the next trial" if folder is None else folder.name
+        entry = {"target": self._started, "trial": trial, "reason": str(lost)}
+        if self._started:
+            self._manifest.setdefault("lost_workers", []).append(entry)
 
     def _spent_s(self) -> float:
         return self._spent_before_s + time.monotonic() - self._began_s
@@ -670,6 +668,7 @@ class Campaign:
             else make_launcher(declared, log_folder, kinds, cuts_links, sites)
         )
         self._terminal("starting")
+        self._started = state.spec.name
         began_s = time.monotonic()
         try:
             running = await launcher.start()

@@ -47,6 +47,7 @@ from chandlery.bench.results.folder import (
     COMPONENTS,
     HEAL_FAILED,
     HISTORY,
+    HOST_SILENCE_S,
     IDLE_CORES,
     INJECT_FAILED,
     LAG,
@@ -172,7 +173,9 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
             plan.progress("applying the delays between sites")
             plan.running.distances.spread()
             await asyncio.sleep(SETTLE_S)
+        _silence(plan)  # Only silence during the load matters.
         report, given_up_s = await _under_load(plan, session, visits, load)
+        silence = _silence(plan)
     finally:
         await load.finish()
     audit_error: str | None = "a probe is not audited"
@@ -189,9 +192,20 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
         "started_ns": start_ns,
         "load": asdict(report.load),
         "given_up_s": given_up_s,
+        **silence,
     }
     whole = {**known, "audit_error": audit_error, **report.facts, **facts}
     write_json(folder / WHOLE, whole)
+
+
+def _silence(plan: TrialPlan) -> dict[str, float]:
+    """On a cluster, return the longest time for which a host has not answered since the
+    last call. An outage of a host is not the target's fault, and invalidates a trial.
+    """
+    actors = plan.pool.actors if plan.pool is not None else None
+    if actors is None or plan.running.equipment.cluster is None:
+        return {}
+    return {HOST_SILENCE_S: actors.take_silence_s()}
 
 
 async def _load_of(

@@ -38,6 +38,7 @@ from chandlery.bench.analysis.statistics import (
 )
 from chandlery.bench.results.folder import (
     HEAL_FAILED,
+    HOST_SILENCE_S,
     INJECT_FAILED,
     NS_PER_S,
     RawTrial,
@@ -53,6 +54,8 @@ from chandlery.bench.workload.scenario import (
     shard_of,
 )
 
+HOST_SILENCE_S_MAX = 5.0
+"""Maximum time for which a host of a cluster may leave a ping unanswered."""
 UNSENT_SHARE_MAX = 0.01
 """Maximum fraction of the load that may go unsent, whatever the scenario allows."""
 
@@ -146,6 +149,8 @@ def _disturbances(raw: RawTrial) -> list[Gate]:
         special.append(
             Gate("failed commands", len(failed), 0, "times", "; ".join(failed))
         )
+    if (silence_s := raw.facts.get(HOST_SILENCE_S)) is not None:
+        special.append(Gate("silence of a host", silence_s, HOST_SILENCE_S_MAX, "s"))
     if raw.by_hand:
         special.append(Gate("parts touched by hand", raw.by_hand, 0, "times"))
     if (end_s := raw.facts.get("interrupted_s")) is not None:
@@ -379,13 +384,17 @@ class Busy:
     """Number of seconds, after the first fault, in which a load generator exceeded its
     CPU limit.
     """
+    busiest_host_share: float = 0.0
+    """The largest fraction of a cluster host's cores used by other programs."""
 
     @property
     def has_others(self) -> bool:
         """True if other programs used at least OTHERS_SHARE of the machine's cores."""
         if self.cores is None or self.other_cores is None:
             return False
-        return self.other_cores >= OTHERS_SHARE * self.cores
+        return (
+            max(self.other_cores / self.cores, self.busiest_host_share) >= OTHERS_SHARE
+        )
 
     @property
     def is_busy(self) -> bool:
@@ -420,6 +429,7 @@ def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
         if start_s <= line["second"] < end_s
     )
     all_s = last["machine"]["cpu_s"] - first["machine"]["cpu_s"]
+    others = zip(*(edge["machine"].get("others_s", ()) for edge in edges), strict=True)
     return Busy(
         last["machine"]["cores"],
         target_s / seconds,
@@ -427,6 +437,7 @@ def busy_of(raw: RawTrial, measured: Sequence[Record], phases: Phases) -> Busy:
         late,
         generator_s / seconds,
         len(full),
+        max(((after - before) / seconds for before, after in others), default=0.0),
     )
 
 

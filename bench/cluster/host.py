@@ -47,6 +47,9 @@ LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is returned.
 CONNECT_TIMEOUT_S = 3.0
 ROUND_TRIPS = 9
 BACKLOG = 4096
+# Dask sets this variable for its workers. It makes memory allocation slower in all
+# programs except the validators, which set their own threshold.
+WITHOUT_DASK_TUNING = ("env", "-u", "MALLOC_TRIM_THRESHOLD_")
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -140,7 +143,9 @@ class HostAgent(Actor):
             words = [word.replace(FOLDER, str(home)) for word in launch.words]
             environment = {SETTING: str(self._folder / "placement.json")}
             log = self._folder / "up.log"
-            child = self._child = Child([*console_command(), *words], log, environment)
+            child = self._child = Child(
+                [*WITHOUT_DASK_TUNING, *console_command(), *words], log, environment
+            )
             await child.start()
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:

@@ -27,6 +27,7 @@ import tomlkit
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.cluster.host import FOLDER, HostAgent, Launch
 from chandlery.bench.cluster.preflight import ClusterPlan
+from chandlery.bench.document import plural
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.injector import Equipment
 from chandlery.bench.load.actors import connected
@@ -118,10 +119,11 @@ class RemoteComponents:
     def __init__(self, cluster: Cluster, host_of: Mapping[str, str]) -> None:
         self.host_of = host_of
         self._agents = cluster.agents
+        self._machine_of = cluster.plan.machine_of
+        self._generating = {self._machine_of(at) for at in cluster.plan.generators}
         # Meter one host of each machine in use, because namespaces share their cores.
         hosts = [*host_of.values(), *cluster.plan.generators]
-        machines = {cluster.plan.hosts[at].facts["machine_number"]: at for at in hosts}
-        self._metered = list(machines.values())
+        self._metered = {self._machine_of(at): at for at in hosts}
 
     async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
         """Handle one request from the local control socket."""
@@ -141,13 +143,24 @@ class RemoteComponents:
         hosts = dict.fromkeys(self.host_of.values())
         lists, machines = await asyncio.gather(
             _on_all((at, self._agents[at].control("list", fields)) for at in hosts),
-            _on_all((at, self._agents[at].machine()) for at in self._metered),
+            _on_all((at, self._agents[at].machine()) for at in self._metered.values()),
         )
         rows = {row["name"]: row for one in lists for row in one["components"]}
+        total = {key: sum(one[key] for one in machines) for key in machines[0]}
+        # For each machine without a load generator: the CPU seconds per core that other
+        # programs have used.
+        own_s = dict.fromkeys(self._metered, 0.0)
+        for name, host in self.host_of.items():
+            own_s[self._machine_of(host)] += rows[name]["cpu_seconds"]
+        others_s = [
+            (use["cpu_s"] - own_s[machine]) / use["cores"]
+            for machine, use in zip(self._metered, machines, strict=True)
+            if machine not in self._generating
+        ]
         return {
             # Leave out the process ids, which would be mistaken for local ones.
             "components": [rows[n] | {"pid": None, "pids": []} for n in self.host_of],
-            "machine": {key: sum(one[key] for one in machines) for key in machines[0]},
+            "machine": {**total, "others_s": others_s},
         }
 
     async def drop(self, kind: str, components: str, fault: int) -> None:
@@ -228,7 +241,9 @@ class ClusterLauncher:
         described = read_json(self._home / "descriptor.json")
         roles = components_of(self._spec)
         described["components"] = [{"name": n, "role": roles[n]} for n in self._host_of]
-        described["software"]["cores"] = self._cores()
+        # Keep the description of a topology whose servers are pinned to single cores.
+        if described["software"]["cores"].startswith("all"):
+            described["software"]["cores"] = self._cores()
         descriptor = parse_descriptor(described)
         urls = read_json(self._home / "admin.json")["urls"]
         urls += [endpoint.url for endpoint in descriptor.endpoints]
@@ -277,7 +292,8 @@ class ClusterLauncher:
         host, (rpc, p2p, metrics) = placement.hosts[name], placement.ports(name)
         others = (node for node in nodes if node.name != name)
         peers = [f"{node.address}@{self._address(node.name, 1)}" for node in others]
-        sharing = list(placement.hosts.values()).count(host)
+        machines = [self._cluster.plan.machine_of(at) for at in self._host_of.values()]
+        sharing = machines.count(self._cluster.plan.machine_of(self._host_of[name]))
         changes: dict[str, dict[str, Any]] = {
             "p2p": {
                 "host": host,
@@ -312,8 +328,11 @@ class ClusterLauncher:
         }
 
     def _cores(self) -> str:
-        cores, hosts = sum(self._placement.cores.values()), len(self._hosts)
-        return f"{cores} on {hosts} hosts" if hosts > 1 else f"{cores} on 1 host"
+        plan = self._cluster.plan
+        cores = {
+            plan.machine_of(at): plan.hosts[at].facts["cores"] for at in self._hosts
+        }
+        return f"{sum(cores.values())} on {plural(len(cores), 'machine')}"
 
     async def stop(self) -> None:
         """Stop the target everywhere, and store its logs in the run's folder."""

@@ -8,6 +8,7 @@ programs, ports, reachability and clocks, and reports all problems in one error.
 
 import asyncio
 import ipaddress
+import re
 from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -23,6 +24,7 @@ from chandlery.bench.cluster import placing
 from chandlery.bench.cluster.host import HostAgent, Route, routes_to
 from chandlery.bench.document import listed, plural
 from chandlery.bench.errors import BenchError, nearest
+from chandlery.bench.faults.injector import PACKET_FAULTS, PROCESS_FAULTS
 from chandlery.bench.load.actors import Actors, connected
 from chandlery.bench.load.workers import WorkerSettings, measure_offset
 from chandlery.bench.results.descriptor import load_descriptor
@@ -36,15 +38,15 @@ CHECK_TIMEOUT_S = 120.0
 CLOCK_OFFSET_MS_MAX = 1000.0
 """A larger offset would delay blocks, and let the shop serve stale reads."""
 PROGRAMS = {
-    "server": ("postgres",),
-    "database": ("postgres",),
-    "web": ("haproxy",),
-    "balancer": ("haproxy",),
-    "cache": ("valkey-server",),
+    "server": "postgres",
+    "database": "postgres",
+    "balancer": "haproxy",
+    "cache": "valkey-server",
 }
-"""The server programs that a host needs for a component, by the component's role."""
+"""The server program of each role. A target's hosts need all of its programs."""
 IN_MEMORY = ("tmpfs", "ramfs")
 DEFAULT_PORTS = {"http": 80, "https": 443}
+HOST_NAME = r"[A-Za-z][\w.-]{0,62}"
 HERE = "this machine"
 T = TypeVar("T")
 
@@ -78,6 +80,10 @@ class ClusterPlan:
     def generator_workers(self) -> dict[str, str]:
         """The host name of each worker that can generate load, by worker address."""
         return {at: name for name in self.generators for at in self.hosts[name].workers}
+
+    def machine_of(self, host: str) -> int:
+        """Return the number of a host's machine. Namespaces can share a machine."""
+        return int(self.hosts[host].facts["machine_number"])
 
     def placement(self, target: str, secret: str = "") -> Placement:
         """Return a target's placement in the form that its supervisors read."""
@@ -139,7 +145,7 @@ async def preflight(
         is_encrypted = actors.client.scheduler.address.startswith("tls://")
     problems.raise_all()
     terminal.say(f"{plural(len(hosts), 'host')} passed the preflight checks")
-    for line in (*plan.why, *_warnings(plan, is_encrypted)):
+    for line in (*plan.why, *_warnings(plan, scenario, is_encrypted)):
         terminal.say(line)
     return plan
 
@@ -160,7 +166,7 @@ def _check_targets(
 
 
 def _hosts_of(workers: Mapping[str, Mapping[str, Any]]) -> dict[str, Host]:
-    """Group workers by address. A host with one worker takes that worker's `--name`."""
+    """Group workers by address. A host takes the `--name` of its workers, if any."""
     by_address: dict[ipaddress.IPv4Address, list[str]] = {}
     for worker, described in workers.items():
         try:
@@ -170,13 +176,16 @@ def _hosts_of(workers: Mapping[str, Mapping[str, Any]]) -> dict[str, Host]:
                 f"the worker {worker} has no IPv4 address: start it with --host ADDRESS"
             ) from None
         by_address.setdefault(address, []).append(worker)
-    hosts = []
+    hosts: dict[str, Host] = {}
     for address, own in sorted(by_address.items()):
-        name = str(workers[own[0]]["name"])
-        is_plain = name[:1].isalpha() and name.replace("-", "").isalnum()
-        is_named = len(own) == 1 and is_plain
-        hosts.append(Host(name if is_named else str(address), str(address), own))
-    return {host.name: host for host in hosts}
+        # With --nworkers, Dask appends a number to each worker's name.
+        names = {str(workers[worker]["name"]) for worker in own}
+        stems = {name.rpartition("-")[0] for name in names} if own[1:] else names
+        name = stems.pop()
+        is_usable = not stems and name not in hosts and re.fullmatch(HOST_NAME, name)
+        name = name if is_usable else str(address)
+        hosts[name] = Host(name, str(address), own)
+    return hosts
 
 
 def _place(
@@ -208,7 +217,7 @@ def _place(
     plan.why = placing.explain(plan.placements, plan.generators, wishes)
 
 
-def _warnings(plan: ClusterPlan, is_encrypted: bool) -> list[str]:
+def _warnings(plan: ClusterPlan, scenario: Scenario, is_encrypted: bool) -> list[str]:
     lines = []
     if not is_encrypted:
         lines.append(
@@ -223,6 +232,14 @@ def _warnings(plan: ClusterPlan, is_encrypted: bool) -> list[str]:
             f"warning: data is kept in memory on {listed(volatile)}, where fsync costs "
             "nothing; start those workers with --local-directory on a disk"
         )
+    kinds = {fault.kind for fault in scenario.faults if not fault.inject}
+    if unable := sorted(kinds - {*PROCESS_FAULTS, *PACKET_FAULTS}):
+        lines.append(f"warning: {listed(unable)} cannot be injected on a cluster")
+    lines += [
+        f"warning: no network faults on {host.name}: {host.facts['no_partitions']}"
+        for host in hosts
+        if host.facts["no_partitions"] and kinds.intersection(PACKET_FAULTS)
+    ]
     return lines
 
 
@@ -287,11 +304,11 @@ class _Checks:
         host.facts = await agent.facts()
         self._agents[host.name] = agent
         needed = {
-            program
+            PROGRAMS[role]
             for spec in self._specs
-            for part, at in self._plan.placements.get(spec.name, {}).items()
-            if at == host.name
-            for program in PROGRAMS.get(components_of(spec)[part], ())
+            if host.name in self._plan.placements.get(spec.name, {}).values()
+            for role in components_of(spec).values()
+            if role in PROGRAMS
         }
         programs = await agent.programs() if needed else {}
         for name in sorted(needed):

@@ -70,6 +70,8 @@ class RemoteWorker:
         self._actor = actor
         self.name = name
         self.is_lost = False
+        self.silence_s = 0.0
+        """The longest wait for an answer to a ping, since this field was last reset."""
 
     def __getattr__(self, method: str) -> Any:
         async def ask(*arguments: object) -> Any:
@@ -88,7 +90,8 @@ class RemoteWorker:
         try:
             # Count polls instead of using a deadline, so that a long computation in
             # this process is not mistaken for a silent worker.
-            for _ in range(int(SILENCE_S / POLL_S)):
+            for polls in range(int(SILENCE_S / POLL_S)):
+                self.silence_s = max(self.silence_s, polls * POLL_S)
                 await asyncio.wait([answer], timeout=POLL_S)
                 if answer.done() or self._is_dropped():
                     break
@@ -138,9 +141,9 @@ class Actors:
                 await member.close_when_released()
         except (OSError, ImportError, RuntimeError, AttributeError) as error:
             raise BenchError(
-                f"{name} did not start ({str(error) or 'no answer'}): chandlery[bench] "
-                f"{version('chandlery')} must be installed where the scheduler and "
-                "the workers run"
+                f"{name} did not start ({str(error) or 'no answer'}): check that its "
+                f"worker still runs, and that chandlery[bench] {version('chandlery')} "
+                "is installed where the scheduler and the workers run"
             ) from None
         self._members.append(member)
         return cast("A", member)
@@ -155,6 +158,13 @@ class Actors:
         if len(names) > 1 and all(one.is_lost for one in self._members):
             text = "lost the Dask scheduler, or all of its workers"
         return WorkerLost(text, Exit.INVALID_MEASUREMENT)
+
+    def take_silence_s(self) -> float:
+        """Return the longest time for which a worker was silent since the last call."""
+        longest_s = max((one.silence_s for one in self._members), default=0.0)
+        for member in self._members:
+            member.silence_s = 0.0
+        return longest_s
 
     async def check(self) -> None:
         """Ping all actors, and raise WorkerLost unless all of them answer."""

@@ -371,8 +371,9 @@ def calibration_sentence(result: RunResult) -> str:
         default=0.0,
     )
     count = (result.manifest.get("generators") or {"count": 1})["count"]
+    where = " on the coordinating machine" if cluster_of(result) else ""
     return (
-        f"Against a null server, the client ({result.scenario.client}) sends "
+        f"Against a null server{where}, the client ({result.scenario.client}) sends "
         f"{number(found['requests_per_cpu_s'])} requests per CPU second, with a "
         f"latency of {milliseconds(found['floor_ms_p50'])} (p99 "
         f"{milliseconds(found['floor_ms_p99'])}). The busiest second of any trial had "

@@ -108,12 +108,12 @@ def machine_of(manifest: Mapping[str, Any]) -> str:
 
 def _conditions(result: RunResult) -> str:
     manifest, cluster = result.manifest, cluster_of(result)
+    local = machine_of(manifest), manifest["machine"]["kernel"]
     return " · ".join(
         [
             f"Scenario {result.scenario.name}",
             release_of(manifest),
-            hardware(cluster) if cluster else machine_of(manifest),
-            manifest["machine"]["kernel"],
+            *([hardware(cluster)] if cluster else local),
             time.strftime("%Y-%m-%d", time.gmtime(manifest["started_at"])),
             f"seed {manifest['seed']}",
         ]

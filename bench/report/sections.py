@@ -48,7 +48,7 @@ from chandlery.bench.report.headline import (
     metric_cell,
     outage_cell,
 )
-from chandlery.bench.report.hosts import hosts_section
+from chandlery.bench.report.hosts import cluster_of, hosts_section
 from chandlery.bench.report.limits import (
     calibration_sentence,
     limits_of,
@@ -509,6 +509,7 @@ def _rejected(result: RunResult) -> Table:
 
 def _method(result: RunResult) -> Section:
     primary = ", ".join(FIGURE_NAMES[name] for name in result.scenario.primary)
+    machine = "Coordinating machine" if cluster_of(result) else "Machine"
     return Section(
         "Method",
         [
@@ -516,7 +517,7 @@ def _method(result: RunResult) -> Section:
             Text(f"{calibration_sentence(result)} {scheduling_sentence(result)}"),
             Folded("Trials", [_trial_table(result)]),
             Folded("Validity gates", [_gate_table(result)]),
-            Folded("Machine and versions", [_machine_table(result)]),
+            Folded(f"{machine} and versions", [_machine_table(result)]),
             Folded("Provisioning", [_provisioning(result)]),
             Folded("Scenario", [Code(result.scenario.source)]),
         ],

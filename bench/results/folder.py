@@ -96,6 +96,7 @@ WHOLE = "trial.json"  # written last, so its presence marks a complete trial
 # The manifest's description of load generators that ran on a dask cluster.
 ELSEWHERE = "workers of a scheduler"
 IN_CLUSTER = "hosts of the cluster"  # The same, if the targets ran on the cluster too.
+HOST_SILENCE_S = "host_silence_s"
 IDLE_CORES = "idle_cores"
 # The key under which a trial stores the CPU time of one catalogue read.
 SHELF_CPU_MS = "shelf_cpu_ms"

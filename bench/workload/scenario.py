@@ -310,7 +310,7 @@ class HostChoice:
     """What to run on one host, with `--cluster`. The rest is placed automatically."""
 
     name: str
-    """The host's IPv4 address, or the `--name` of its only Dask worker. Required."""
+    """The host's IPv4 address, or the `--name` of its Dask workers. Required."""
     holds: tuple[str, ...]
     """Component names such as `db1`, roles such as `validator`, or `generator` for the
     load generator. A role that several hosts hold is spread over them. Required.

@@ -146,6 +146,8 @@ def test_killing_the_benchmark_stops_everything_and_no_secret_is_stored(
     urls = [*admin["urls"], described["endpoints"][0]["url"]]
     assert strangers_get(cluster, *(f"{url}/api/catalogue" for url in urls)) == {"401"}
     commands = " ".join(cluster.processes().values())
+    (cache,) = (one for one in cluster.processes() if one.name() == "valkey-server")
+    assert "MALLOC_TRIM_THRESHOLD_" not in cache.parent().environ()
     benchmark.kill()
     cluster.wait_until_clean()
     wait_until(lambda: not placement.exists(), "the data is deleted", DEADLINE_S)
@@ -282,3 +284,17 @@ def test_the_preflight_finds_other_versions_and_missing_programs(
     assert "0.0.1 on host3" in said
     assert "host4: it has chandlery 0.0.1" in said
     assert re.search("host5: .*no program haproxy", said)
+
+
+@pytest.mark.long
+def test_a_host_that_is_silent_for_a_while_invalidates_only_that_trial(
+    cluster: Machines,
+) -> None:
+    scenario(cluster, BRIEF % 25)
+    benchmark = under_load(cluster, "database", "silent")
+    cluster.run(2, "ip link set eth0 down; sleep 9; ip link set eth0 up")
+    assert benchmark.wait(2 * DEADLINE_S) == 0
+    found = json.loads((cluster.folder(1) / "silent/latest/figures.json").read_text())
+    disturbed, repeated = found["targets"][0]["trials"]
+    assert (disturbed["valid"], repeated["valid"]) == (False, True)
+    assert disturbed["gates"]["silence of a host"]["found"] > 5

@@ -14,6 +14,7 @@ from chandlery.bench.cluster.placing import (
     place,
     server_hosts,
 )
+from chandlery.bench.cluster.preflight import _hosts_of
 from chandlery.bench.errors import BenchError
 from chandlery.bench.load.workers import restored_settings, worker_settings
 from chandlery.bench.targets.spec import components_of, parse_target
@@ -108,3 +109,15 @@ def test_dask_is_not_imported_without_a_cluster():
         "sys.exit(bool({'dask', 'distributed'} & sys.modules.keys()))"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_a_host_is_named_after_its_workers_if_that_name_is_usable():
+    names = {2: ["db"], 10: ["load-0", "load-1"], 3: ["a", "b"], 4: ["../up"], 5: [0]}
+    workers = {
+        f"tls://10.0.0.{number}:{port}": {"host": f"10.0.0.{number}", "name": name}
+        for number, own in names.items()
+        for port, name in enumerate(own)
+    }
+    hosts = _hosts_of(workers)
+    assert list(hosts) == ["db", "10.0.0.3", "10.0.0.4", "10.0.0.5", "load"]
+    assert len(hosts["load"].workers) == 2
