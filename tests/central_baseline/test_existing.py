@@ -266,7 +266,9 @@ def test_the_shop_sells_through_pgbouncer_once_that_admits_its_role(
         shop_on(pooled.url(), folder, names) as rung,
     ):
         assert asyncio.run(sell(rung)) >= 30
-        assert benchmark.measure(folder, turns=1, turn_s=1).pgbench[0] > 0
+        measured = benchmark.measure(folder, turns=1, turn_s=1)
+        assert measured.pgbench[0] > 0
+        assert "not measured" in " ".join(benchmark.report("database", measured))
 
 
 @pytest.mark.needs("postgres14")
