@@ -253,6 +253,7 @@ class WebTier:
                 replica_dsns=self.database.replica_dsns,
                 cache_address=self.cache_address,
                 page=page,
+                metrics_need_token=where.host != LOOPBACK,
                 access_key=where.password("access") or None,
             )
             log = self.layout.log(name)

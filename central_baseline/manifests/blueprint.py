@@ -772,6 +772,7 @@ class _Builder:
                 for node in self._nodes
             ),
             cache_address=cache,
+            metrics_need_token=bool(self._options.hosts),
             page={
                 "world": "central",
                 "rung": rung.name,

@@ -122,6 +122,8 @@ async def copies(request: web.Request) -> web.Response:
 
 
 async def metrics(request: web.Request) -> web.Response:
+    if services_of(request).settings.metrics_need_token:
+        _operators(request)
     text, content_type = services_of(request).metrics.text()
     return web.Response(body=text, headers={"Content-Type": content_type})
 

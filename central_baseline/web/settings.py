@@ -87,6 +87,7 @@ class WebSettings:
     log_reads: bool = False  # True if successful reads are logged too.
     # This is the content of the storefront's config.json.
     page: Annotated[dict[str, Any], PAGE] = field(default_factory=dict)
+    metrics_need_token: bool = False  # True if the admin port is open to other hosts.
     # If this is set, every request except a health check must send it in the header
     # X-Access-Key. The benchmark sets it for a temporary shop on several hosts.
     access_key: Annotated[str, SECRET] | None = None

@@ -54,7 +54,7 @@ import sys, urllib.error, urllib.request
 opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 for url in sys.argv[1:]:
     try:
-        print(opener.open(url, None if "/api/" in url else b"{}", 60).status)
+        print(opener.open(url, b"{}" if url.endswith("/") else None, 60).status)
     except urllib.error.HTTPError as error:
         print(error.code)
 """
@@ -226,7 +226,7 @@ def test_a_shop_started_with_host_is_measured_from_another_machine(
         for name in ("descriptor.json", "admin.json"):
             shutil.copy(cluster.folder(2) / "shop" / name, cluster.folder(1))
         admin = json.loads((cluster.folder(1) / "admin.json").read_text())
-        urls = [f"{url}/admin/provision" for url in admin["urls"]]
+        urls = [f"{admin['urls'][0]}/{path}" for path in ("admin/ledger", "metrics")]
         assert strangers_get(cluster, *urls) == {"401"}
         scenario(cluster, BRIEF % 4)
         cluster.run(
