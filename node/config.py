@@ -43,6 +43,8 @@ VARIABLES = {
     "CLOCKS": "Internal: the benchmark's table of clock offsets.",
     "DISTANCES": "Internal: the benchmark's table of network delays between sites.",
     "EDGE_UPSTREAMS": "Internal: the relays through which edges reach their origin.",
+    "PLACEMENT": "Internal: the file that assigns components to a cluster's hosts.",
+    "FAULT_COMMAND": "Internal: passes a scenario's fault command to its shell.",
     "COMPONENT": "Internal: marks a component's processes for CPU measurements.",
 }
 """The environment variables that are not node settings, without their prefix."""
