@@ -47,14 +47,14 @@ def chandlery(*words: object) -> "subprocess.CompletedProcess[str]":
 
 
 def measured(
-    folder: Path, target: str, more: str = "", code: int = 0
+    folder: Path, target: str, more: str = "", codes: tuple[int, ...] = (0,)
 ) -> dict[str, Any]:
     """Measure a target under the name "mine", and return its figures."""
     (folder / "own.toml").write_text(SCENARIO + more)
     words = ("--scenario", folder / "own.toml", "--out", folder / "runs")
     done = chandlery("compare", *words, "--target", f"mine:chain={target}")
     print(done.stderr, done.stdout)
-    assert done.returncode == code
+    assert done.returncode in codes
     figures = json.loads((folder / "runs/latest/figures.json").read_text())
     assert figures["checks_pass"]
     return figures["targets"][0]
@@ -176,7 +176,7 @@ def test_failing_commands_are_not_counted_against_the_target(
     network: Path, tmp_path: Path
 ) -> None:
     fault = commands("exit 3", "exit 4") + "[trials]\ncount = 2\n"
-    found = measured(tmp_path, str(network / "descriptor.json"), fault, code=5)
+    found = measured(tmp_path, str(network / "descriptor.json"), fault, (5,))
     [trial] = found["trials"]
     assert (trial["valid"], trial["gates"]["failed commands"]["found"]) == (False, 2)
     assert (found["outages"], "healed" in found["missing"]) == ([], True)
@@ -190,7 +190,9 @@ def test_a_chain_behind_a_provider_is_measured(tmp_path: Path, declared: str) ->
     [port] = free_ports(1)
     argv = [*console_command(), "dev", "--port", port]
     with serving(argv, port, tmp_path) as node, provider(node, 4, 12) as url:
-        found = measured(tmp_path, url, f"[[external]]\ntarget = 'mine'\n{declared}")
+        # The rate limit may refuse enough reads to miss the SLO, which gives code 1.
+        external = f"[[external]]\ntarget = 'mine'\n{declared}"
+        found = measured(tmp_path, url, external, (0, 1))
     hits = {hit["limit"]: hit["message"] for hit in found["limits_hit"]}
     assert hits.keys() == {"rate", "batch"}
     assert ("declared" in hits["rate"]) == bool(declared)
