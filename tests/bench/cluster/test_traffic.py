@@ -29,5 +29,6 @@ def test_bytes_to_another_address_count_once_and_outlast_the_connection(host, co
         client.sendall(bytes(SIZE))
         assert len(accepted.recv(SIZE, socket.MSG_WAITALL)) == SIZE
         wait_until(lambda: meter.sample(pids)["web"] - before >= counted, "acks", 60)
+        assert meter.sample(pids)["web"] - before == counted
     assert meter.sample(pids)["web"] - before == counted
     assert meter.sample(pids)["gone"] == 0

@@ -57,6 +57,11 @@ def measured(
     assert done.returncode in codes
     figures = json.loads((folder / "runs/latest/figures.json").read_text())
     assert figures["checks_pass"]
+    if done.returncode == 1:
+        # Only the target's rate limit may be the reason for missing the SLO.
+        [trial] = figures["targets"][0]["trials"]
+        assert trial["objective"]["held"] is False
+        assert {one["reason"] for one in trial["failures"]} == {"Too Many Requests"}
     return figures["targets"][0]
 
 
