@@ -225,7 +225,8 @@ async def test_a_vanished_machine_has_as_long_as_a_silent_one(tmp_path: Path) ->
         finally:
             process.kill()
             await process.wait()
-    assert int(row["check_duration"]) >= checks.patience_ms
+    # HAProxy can report a duration that is slightly shorter than the timeout.
+    assert int(row["check_duration"]) >= 0.9 * checks.patience_ms
 
 
 class Told:

@@ -93,7 +93,8 @@ def test_the_shops_page_finds_an_old_order(
 def test_the_explorer_finds_an_old_order(
     devchain: InProcessChain, visit: Visit, node: dict[str, int]
 ) -> None:
-    page = visit(devchain.serve() + "/explorer/", "")
+    # A view that refreshes itself would send its own requests to the fake node.
+    page = visit(devchain.serve() + "/explorer/", "#block/0")
     page.until(lambda: page.text("#live") == "live", "the page has loaded")
     script = EXPLORER % FAKE_NODE
     found, queries = page.driver.execute_async_script(script, node, HEAD, SHOP, LOGS)
