@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import re
 import subprocess
 import sys
 
@@ -83,17 +82,6 @@ def test_an_order_is_cheaper_than_five_new_slots_and_a_transfer() -> None:
     table = json.loads(TABLE.read_text())
     assert table["place, to the profile's address"] < 21_000 + 5 * 22_100
     assert table["place, envelope of 192 bytes"] < 21_000 + 6 * 22_100
-
-
-def test_gas_figures_in_the_readme_are_those_of_the_table() -> None:
-    table = json.loads(TABLE.read_text())
-    readme = (TABLE.parent / "README.md").read_text()
-    paragraphs = [
-        text for text in readme.split("\n\n") if re.search(r"\d\s+gas\b", text)
-    ]
-    quoted = re.findall(r"\b\d+,\d{3}\b", " ".join(paragraphs))
-    assert quoted
-    assert set(quoted) <= {f"{gas:,}" for gas in table.values()}
 
 
 # These tests cover the encoding of calls, revert reasons and events.

@@ -79,6 +79,6 @@ def test_one_file_runs_its_own_scripts_alone() -> None:
     (policy,) = re.findall('Content-Security-Policy" content="([^"]+)"', page)
     assert policy.startswith("default-src 'none'; script-src 'sha256-")
     assert "unsafe" not in policy
-    assert 260_000 < len(page) < 340_000  # as the README says
+    assert 260_000 < len(page) < 340_000
     assert "</script><b>" not in page
     assert not re.search(r'(?:src|href)="(?!data:|#)', page)
