@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -146,7 +147,9 @@ def test_killing_the_benchmark_stops_everything_and_no_secret_is_stored(
     urls = [*admin["urls"], described["endpoints"][0]["url"]]
     assert strangers_get(cluster, *(f"{url}/api/catalogue" for url in urls)) == {"401"}
     commands = " ".join(cluster.processes().values())
-    (cache,) = (one for one in cluster.processes() if one.name() == "valkey-server")
+    # Unlike `Process.name`, this listing tolerates a process that exits meanwhile.
+    names = {one: one.info["name"] for one in psutil.process_iter(["name"])}
+    (cache,) = (one for one in cluster.processes() if names.get(one) == "valkey-server")
     assert "MALLOC_TRIM_THRESHOLD_" not in cache.parent().environ()
     benchmark.kill()
     cluster.wait_until_clean()
@@ -167,7 +170,8 @@ def test_a_lost_worker_invalidates_the_trial_and_the_run_resumes(
     assert strangers_get(cluster, "http://10.0.0.2:7300/") == {"401"}
     nanny = psutil.Process(cluster.workers[3].pid)
     for process in (nanny, *nanny.children()):
-        process.kill()
+        with suppress(psutil.NoSuchProcess):  # The children exit when the nanny dies.
+            process.kill()
     benchmark.send_signal(signal.SIGCONT)
     assert benchmark.wait(DEADLINE_S) == 5
     cluster.wait_until_clean()

@@ -98,6 +98,16 @@ async def row_of(runtime: Runtime, name: str, column: str) -> str:
     return next(row[column] for row in rows if row["svname"] == name)
 
 
+async def until_answering(runtime: Runtime) -> None:
+    """Wait for the admin socket, whose file exists before HAProxy listens on it."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            with suppress(haproxy.BalancerDown):
+                await runtime.stats()
+                return
+            await asyncio.sleep(0.02)
+
+
 async def until_row(runtime: Runtime, name: str, column: str, value: str) -> None:
     async with asyncio.timeout(DEADLINE_S):
         while await row_of(runtime, name, column) != value:  # noqa: ASYNC110
@@ -118,8 +128,8 @@ async def balancer(
     async with await asyncio.start_server(app.serve, "127.0.0.1", behind):
         process = await asyncio.create_subprocess_exec(find(HAPROXY), "-db", "-f", file)
         try:
-            await until(place.socket.exists)
             runtime = Runtime(place.socket)
+            await until_answering(runtime)
             await until_row(runtime, "app1", "status", "UP")
             yield f"http://127.0.0.1:{port}", runtime
         finally:
@@ -197,6 +207,7 @@ async def test_a_full_queue_refuses_reads_first_and_serves_orders_first(
     assert app.methods == ["PUT", "POST", "GET"]
 
 
+@pytest.mark.usefixtures("patient_admin")
 async def test_a_vanished_machine_has_as_long_as_a_silent_one(tmp_path: Path) -> None:
     """Connection attempts get no reply, which a full listen queue simulates."""
     checks = HealthChecks.within(4.8, 4)
@@ -214,14 +225,14 @@ async def test_a_vanished_machine_has_as_long_as_a_silent_one(tmp_path: Path) ->
         file.write_text(balancer_config(place, {"app1": f"127.0.0.1:{behind[1]}"}))
         process = await asyncio.create_subprocess_exec(find(HAPROXY), "-db", "-f", file)
         try:
+            await until_answering(runtime)
             async with asyncio.timeout(30):
                 status = ""
                 while status != "L4TOUT":
                     await asyncio.sleep(0.1)
-                    if place.socket.exists():
-                        rows = await runtime.stats()
-                        [row] = [row for row in rows if row["svname"] == "app1"]
-                        status = row["check_status"]
+                    rows = await runtime.stats()
+                    [row] = [row for row in rows if row["svname"] == "app1"]
+                    status = row["check_status"]
         finally:
             process.kill()
             await process.wait()
