@@ -367,6 +367,10 @@ async def test_the_chain_reveals_an_old_copy_after_all_peers_have_restarted(
             return header.number > since and header.coinbase == last.address
 
         await until(has_proposed, [last])
+        # A peer can reveal the block after its restart only if it has stored it.
+        proposed_at = last.driver.head.header.number
+        for node in others:
+            await node.reach(proposed_at)
         for node in cluster.nodes:
             await node.kill()
         signed_at = last.safety.load().height
