@@ -202,6 +202,10 @@ async def test_a_chapter_beside_the_way_is_told_in_the_shop_before_it(
     def fate(wanted: str) -> Any:
         return lambda state: state["shops"][0]["fate"] == wanted
 
+    def node1_sends(state: dict[str, Any]) -> bool:
+        links = state["shops"][0]["picture"]["links"]
+        return any(link["per_s"] for link in links if link["from"] == "node1")
+
     cut = Trial("Cut it off", "node4", (), 0, "", action="cut")
     chapters = (
         Chapter("chain", "A chain", (), ("validators-4",)),
@@ -218,8 +222,9 @@ async def test_a_chapter_beside_the_way_is_told_in_the_shop_before_it(
         links = told["shops"][0]["picture"]["links"]
         cut_links = {frozenset((one["from"], one["to"])) for one in links if one["cut"]}
         assert cut_links == {frozenset((f"node{n}", "node4")) for n in (1, 2, 3)}
-        between = [link["per_s"] for link in links if link["from"] == "node1"]
-        assert any(between), "messages through relays are those of the nodes"
+        # Messages through relays count as those of the nodes. A rate covers about one
+        # second, in which a stalled node sends nothing.
+        await until(story, node1_sends)
 
         await story.act(0, "node3", "cut")
         await until(story, fate("shut"))

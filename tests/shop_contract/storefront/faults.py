@@ -22,7 +22,8 @@ window.faults = [];
     if (!fault.stays) window.faults.splice(window.faults.indexOf(fault), 1);
     const { takes_ms } = fault;
     if (fault.kills) window.faults.push({ on: "", stays: true, takes_ms });
-    if (fault.arrives) await (await send(url, init)).text();
+    // Without its signal, the request arrives even if the page's timeout expires.
+    if (fault.arrives) await (await send(url, { ...init, signal: null })).text();
     passed += takes_ms;
     if (!fault.status) throw new TypeError("Failed to fetch");
     return new Response(fault.body, { status: fault.status });
