@@ -184,13 +184,14 @@ def _conditions(run: RunResult) -> str:
     slo = run.scenario.sweep_objective
     release = release_of(run.manifest)
     sentences = (
-        f"Throughput is the highest rate with a {quantile_name(slo.order_quantile)} "
-        f"order latency within {milliseconds(slo.order_latency_ms)}.",
+        "Throughput is the highest tested rate at which orders and reads had a "
+        f"{quantile_name(slo.order_quantile)} latency within "
+        f"{milliseconds(slo.order_latency_ms)} and the backlog did not grow.",
         f"Latencies are medians over trials at {number(offered_per_s(trials))} "
         "orders/s, with confidence intervals in brackets."
         if trials
         else "",
-        "Lost orders are counted over all trials.",
+        "Outages are measured in separate trials, and lost orders over all trials.",
         f"The run used {release} on {machine_of(run.manifest)}.",
     )
     return " ".join(filter(None, sentences))
