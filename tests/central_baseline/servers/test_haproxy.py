@@ -236,8 +236,8 @@ async def test_a_vanished_machine_has_as_long_as_a_silent_one(tmp_path: Path) ->
         finally:
             process.kill()
             await process.wait()
-    # HAProxy can report a duration that is slightly shorter than the timeout.
-    assert int(row["check_duration"]) >= 0.9 * checks.patience_ms
+    # HAProxy truncates both its timer and the reported duration to milliseconds.
+    assert int(row["check_duration"]) >= checks.patience_ms - 2
 
 
 class Told:
