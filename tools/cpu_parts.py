@@ -62,6 +62,7 @@ SAMPLE_S = 0.001
 REPEATS, AT_ONCE = 30, 50
 MESSAGE_BYTES = 200
 START_S = 120.0
+STOP_S = 60.0
 RECEIPT = "eth_getTransactionReceipt"
 STOCK = ("--stock", "100000", "--json")
 
@@ -197,11 +198,16 @@ class Network:
         return int(call(self.places[0].rpc_url, "eth_blockNumber"), 16)
 
     def close(self) -> None:
-        """Stop all nodes."""
+        """Stop all nodes. If one does not exit, kill it and raise TimeoutExpired."""
         for process in self.processes:
             process.terminate()
-        for process in self.processes:
-            process.wait()
+        try:
+            for process in self.processes:
+                process.wait(STOP_S)
+        finally:
+            for process in self.processes:
+                process.kill()
+                process.wait()
 
     def _is_up(self) -> bool:
         try:

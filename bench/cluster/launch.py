@@ -96,7 +96,8 @@ async def open_cluster(plan: ClusterPlan, count: int | None) -> AsyncIterator[Cl
 async def _on(host: str, call: Awaitable[T]) -> T:
     """Await a call to a host's agent. Raises TargetError, which names the host."""
     try:
-        return await asyncio.wait_for(call, CALL_TIMEOUT_S)
+        async with asyncio.timeout(CALL_TIMEOUT_S):
+            return await call
     except (BenchError, SupervisionError, OSError) as error:
         text = PASSWORD.sub(HIDDEN, str(error)) or "no answer"
         raise TargetError(f"{host}: {text}") from None
@@ -373,7 +374,9 @@ async def _until_ready(urls: list[str], body: object = None) -> None:
             while waiting:
                 with suppress(RequestFailed, TimeoutError):
                     request = http.request("POST" if body else "GET", waiting[0], body)
-                    if (await asyncio.wait_for(request, PROBE_TIMEOUT_S)).status == 200:
+                    async with asyncio.timeout(PROBE_TIMEOUT_S):
+                        response = await request
+                    if response.status == 200:
                         del waiting[0]
                         continue
                 await asyncio.sleep(POLL_S)

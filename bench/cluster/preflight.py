@@ -278,7 +278,8 @@ class _Checks:
     async def _asked(self, name: str, call: Awaitable[T]) -> T | None:
         """Return a call's result, or record its failure as a problem of this host."""
         try:
-            return await asyncio.wait_for(call, CHECK_TIMEOUT_S)
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                return await call
         except (BenchError, OSError) as error:
             self._add(name, str(error) or "it does not answer")
             return None

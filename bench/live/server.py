@@ -417,7 +417,8 @@ async def shown_live(folder: Path, terminal: Terminal) -> AsyncIterator[None]:
         # with the benchmark for the CPU.
         line = b""
         with suppress(TimeoutError):
-            line = await asyncio.wait_for(process.stdout.readline(), READY_TIMEOUT_S)
+            async with asyncio.timeout(READY_TIMEOUT_S):
+                line = await process.stdout.readline()
         address = line.decode().strip()
         terminal.say(f"watch it: {address}" if address else NO_PAGE)
         yield

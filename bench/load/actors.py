@@ -15,7 +15,7 @@ dask.distributed is an optional dependency, which is imported only when it is us
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from importlib.metadata import version
 from typing import Any, TypeVar, cast
 
@@ -199,10 +199,10 @@ class Actors:
 
     async def close(self) -> None:
         """Close all actors. One that fails to respond closes itself when released."""
-        calls = [
-            asyncio.wait_for(one.close(), CLOSE_TIMEOUT_S) for one in self._members
-        ]
-        await asyncio.gather(*calls, return_exceptions=True)
+        calls = [one.close() for one in self._members]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                await asyncio.gather(*calls, return_exceptions=True)
 
 
 @asynccontextmanager

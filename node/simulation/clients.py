@@ -96,7 +96,8 @@ class Client:
         if driver is None:
             return False
         try:
-            await asyncio.wait_for(server.submit([raw]), SUBMIT_TIMEOUT_S)
+            async with asyncio.timeout(SUBMIT_TIMEOUT_S):
+                await server.submit([raw])
         except TimeoutError:
             return False
         for _ in range(int(RESEND_AFTER_S / POLL_S)):
@@ -121,8 +122,8 @@ async def burst(server: Server, account: Address, count: int, random: Random) ->
         transaction(account, nonce + i, PAY, PAYEE, random.randrange(PRICES))
         for i in range(count)
     ]
-    with_deadline = asyncio.wait_for(server.submit(raws), SUBMIT_TIMEOUT_S)
     try:
-        await with_deadline
+        async with asyncio.timeout(SUBMIT_TIMEOUT_S):
+            await server.submit(raws)
     except TimeoutError:
         return

@@ -301,7 +301,8 @@ class Link(asyncio.Protocol):
                 self.set_reading(True)
                 self._transport.close()
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.lost.wait(), timeout_s)
+                    async with asyncio.timeout(timeout_s):
+                        await self.lost.wait()
         finally:
             if not self.lost.is_set():
                 self._transport.abort()

@@ -107,7 +107,8 @@ class TransactionMethods:
             # included the transaction.
             receipt = await self._receipt(submitted)
             if receipt is None:
-                await asyncio.wait_for(final, timeout_ms / 1000)
+                async with asyncio.timeout(timeout_ms / 1000):
+                    await final
                 receipt = await self._receipt(submitted)
         except TimeoutError:
             status = await self._status_of(submitted)
