@@ -16,6 +16,7 @@ import platform
 import resource
 import shutil
 import signal
+import threading
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -202,7 +203,11 @@ def run_node(config: NodeConfig) -> int:
         check_not_halted(config.directory)
         genesis = load_genesis(config.directory)
         key = load_node_key(config.directory)
-        while (prepare := uvloop.run(_run(config, genesis, key))) is not None:
+        signalled = threading.Event()
+        while not signalled.is_set():
+            prepare = uvloop.run(_run(config, genesis, key, signalled))
+            if prepare is None:
+                break
             prepare()
     # Exceptions with an exit code are expected errors; any other exception is a bug and
     # is shown with its traceback.
@@ -231,12 +236,15 @@ class Node:
 
 
 async def _run(
-    config: NodeConfig, genesis: Genesis, key: PrivateKey
+    config: NodeConfig, genesis: Genesis, key: PrivateKey, signalled: threading.Event
 ) -> Callable[[], None] | None:
     """Run the node until it stops.
 
     Return None if the process should exit. If the node should restart, return a
     callback instead. The caller must run the callback before the restart.
+
+    SIGINT and SIGTERM set `signalled`. They can arrive while the node is already
+    stopping for a restart, and the caller must then exit instead.
     """
     await wait_for_addresses(_hosts(config))
     public = config.public
@@ -247,9 +255,14 @@ async def _run(
         config = replace(config, public=replace(public, port=0))
     again: list[asyncio.Task[Callable[[], None]]] = []
     async with open_node(config, genesis, key) as node:
+
+        def on_signal() -> None:
+            signalled.set()
+            node.driver.stop()
+
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, node.driver.stop)
+            loop.add_signal_handler(number, on_signal)
         tune_garbage_collector()
         if remark := _unused_cores(config):
             log.warning(remark)

@@ -4,6 +4,8 @@ cannot have covered.
 
 import asyncio
 import socket
+import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,6 +23,7 @@ from chandlery.node.app.restarts import (
 )
 from chandlery.node.config import PublicConfig
 from chandlery.node.driver.ports import PeerInfo
+from chandlery.node.networks.layout import NetworkPlan, create_network
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport.certificates import create_certificate
 from tests.common.wording import mentions
@@ -106,6 +109,36 @@ async def test_a_public_port_of_another_program_is_named_and_waited_for(
         assert not waiting.done()
     await waiting
     assert restarts.port_hindrance(public) == ""
+
+
+STOPPED_DURING_A_RESTART = """
+import os, signal, socket, sys
+from dataclasses import replace
+from pathlib import Path
+from chandlery.node.app import main
+from chandlery.node.config import PublicConfig, load_config
+
+other = socket.create_server(("127.0.0.1", 0))
+
+async def free_the_port_and_stop(public):
+    other.close()
+    os.kill(os.getpid(), signal.SIGTERM)
+
+main.until_port_usable = free_the_port_and_stop
+public = PublicConfig(host="127.0.0.1", port=other.getsockname()[1])
+sys.exit(main.run_node(replace(load_config(Path(sys.argv[1])), public=public)))
+"""
+
+
+@pytest.mark.slow
+def test_sigterm_cancels_a_restart(tmp_path: Path) -> None:
+    plan = NetworkPlan(validators=1, rpc_port=0, p2p_port=0, accounts=1)
+    (place,) = create_network(tmp_path / "net", plan)
+    command = [sys.executable, "-c", STOPPED_DURING_A_RESTART, str(place.directory)]
+    node = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    output = node.stdout + node.stderr
+    assert node.returncode == 0, output
+    assert mentions(output, "restarting the node", "stopped at height")
 
 
 def test_without_a_public_port_there_is_nothing_to_tell(tmp_path: Path) -> None:
