@@ -262,11 +262,14 @@ def test_faults_reach_the_hosts_that_the_scenario_chose(
         (fault,) = target["trials"][-1]["faults"]
         hit = fault["component"].split("+")
         assert fault["not_run"] is None
-        assert fault["impact"]["left"] < fault["impact"]["buyers"]
+        # A few orders that were already under way succeed even if the shop stays down.
+        assert fault["impact"]["buyers"] - fault["impact"]["left"] > 10
         assert target["trials"][-1]["orders"]["lost"] == 0
         if kind != "crash":
             assert {*hit} == {name for name in placed if placed[name] == placed[hit[0]]}
-    assert found["cluster"]["placements"]["redundant"]["balancer"] == "host2"
+    placed = found["cluster"]["placements"]["redundant"]
+    assert placed["db1"] == placed["app1"] == "host2"
+    assert placed["balancer"] != placed["balancer2"]
 
 
 @pytest.mark.long
