@@ -427,6 +427,10 @@ class CentralAdapter:
         If the escrow balance changes during the reads, BenchError is raised so that the
         caller retries.
         """
+        # Wait for the replicas to agree before reading anything else. A primary that
+        # resumes after a failover serves its old data until it steps down, and the
+        # orders that it lacks would count as lost.
+        witnesses = await read_copies(self._copies, self._databases)
         escrow = await self._escrow()
         orders = [
             self._fact(order)
@@ -441,7 +445,7 @@ class CentralAdapter:
             held=escrow - self._escrow_before,
             stock_taken=self._stock_before - stock,
             stock_lowest=lowest,
-            witnesses=await read_copies(self._copies, self._databases),
+            witnesses=witnesses,
         )
 
     async def _escrow(self) -> int:

@@ -68,11 +68,34 @@ async def test_an_old_stock_is_no_evidence() -> None:
 async def test_an_audit_during_which_an_order_commits_is_refused() -> None:
     shop = object.__new__(CentralAdapter)
     shop._orders_before, shop._is_cached = 0, False
+    shop._copies, shop._databases = AsyncMock(return_value=None), ()
     shop._http = AsyncMock(**{"request.return_value": Reply(200, {"skus": []}, {})})
     bodies = [{"escrow": "5"}, {"orders": [], "next_after": None}, {"escrow": "7"}]
     shop._as_admin = AsyncMock(side_effect=[Reply(200, body, {}) for body in bodies])
     with pytest.raises(BenchError, match="still commits"):
         await shop.audit()
+
+
+async def test_an_audit_waits_until_a_former_primary_has_caught_up() -> None:
+    """A primary that resumes after a failover serves its old data for a moment."""
+    current = {"position": 9, "orders": 2, "digest": 2}
+    stale = {"position": 5, "orders": 1, "digest": 1}
+    states = [stale, current]
+
+    async def copies():
+        former = states.pop(0)
+        return {"primary": former, "copies": [former, current]}
+
+    async def as_admin(method, path):
+        orders = ["before"] if states else ["before", "after"]
+        return Reply(200, {"escrow": "0", "orders": orders, "next_after": None}, {})
+
+    shop = object.__new__(CentralAdapter)
+    shop._orders_before = shop._escrow_before = shop._stock_before = 0
+    shop._copies, shop._databases = copies, ("db1", "db2")
+    shop._as_admin, shop._fact = as_admin, str
+    shop._settled_catalogue = AsyncMock(return_value={"skus": [{"stock": 0}]})
+    assert (await shop.audit()).orders == ("before", "after")
 
 
 def test_a_broken_connection_counts_by_how_far_the_request_got() -> None:
