@@ -246,6 +246,8 @@ class NodeChain(Chain):
         head = self._driver.head
         if number == head.header.number:
             return head
+        if number < self._store.oldest:
+            return None  # The caches may still hold blocks that have been pruned.
         return self._recent.get(number) or self._old.get(number)
 
     async def _load(self, number: int) -> BlockAndReceipts | None:
@@ -256,9 +258,11 @@ class NodeChain(Chain):
         number = self.height_of(block_id)
         if number is None:
             return await super().head_at(block_id)
-        if number:
+        # Light clients need the few blocks that pruning keeps below `oldest`.
+        found = await self._load(number)
+        if found is None:
             self.check_not_pruned(number)
-        return await self._load(number)
+        return found
 
     async def block_with(
         self, transaction_hash: Hash32
@@ -309,6 +313,10 @@ class NodeChain(Chain):
     def certificate(self, number: int) -> bytes | None:
         stored = self._store.at(number)
         return None if stored is None else stored.certificate
+
+    def preimage(self, digest: Hash32) -> bytes | None:
+        store = self._store
+        return store.preimage(digest) if isinstance(store, SqliteBlockStore) else None
 
     def blocking(self, work: Callable[[], T]) -> Awaitable[T]:
         return asyncio.get_running_loop().run_in_executor(self._readers, _read, work)

@@ -1,9 +1,10 @@
 """Background work on a running node's history: indexing event logs, and pruning old
 blocks.
 
-Pruning first records the height of the oldest block to keep. It then deletes older data
-in small steps, index entries before blocks. After a crash at any point, all blocks from
-the recorded height on are still complete, and the next start resumes the deletion.
+Pruning works in small steps. A step first saves the preimages that its blocks logged,
+and then records the height of the oldest block to keep. Last, it deletes index entries
+and then blocks. After a crash at any point, all blocks from the recorded height on are
+still complete, and the next start resumes the deletion.
 """
 
 import asyncio
@@ -21,6 +22,7 @@ from chandlery.node.execution.executor import Executor
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.log_index import LogIndex, entries_of
+from chandlery.node.storage.preimages import preimages_in
 from chandlery.node.storage.system import ThreadOffload
 
 log = logging.getLogger("chandlery")
@@ -40,13 +42,14 @@ Steps are kept short, because a new block cannot be written while a step is runn
 @dataclass(slots=True)
 class _Expired:
     """The old blocks and index entries that one pruning step deletes. All of them lie
-    below the block height `end`.
+    below the block height `end`. The `preimages` that the blocks logged are kept.
     """
 
     end: int
     heights: list[int] = field(default_factory=list)
     transactions: list[Hash32] = field(default_factory=list)
     log_entries: list[int] = field(default_factory=list)
+    preimages: list[bytes] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,19 +112,22 @@ class Maintenance:
         towards `keep_blocks`.
         """
         store, lanes = self.store, self.lanes
+        oldest = store.oldest
         if self.keep_blocks:
             durable, _ = await thread(lambda: self.executor.head)
-            oldest = min(durable, store.indexed_height()) - self.keep_blocks + 1
-            if oldest > store.oldest:
-                await lanes.disk(partial(store.set_oldest, oldest))
-        while store.deleted_below < store.oldest:
-            expired = await thread(self._expired)
+            newest = min(durable, store.indexed_height())
+            oldest = max(oldest, newest - self.keep_blocks + 1)
+        while store.deleted_below < oldest:
+            expired = await thread(partial(self._expired, oldest))
+            await lanes.disk(partial(store.add_preimages, expired.preimages))
+            if expired.end > store.oldest:
+                await lanes.disk(partial(store.set_oldest, expired.end))
             await thread(partial(self.index.remove, expired.log_entries))
             await lanes.background(partial(store.unindex, expired.transactions))
             await lanes.disk(partial(store.delete, expired.heights, expired.end))
 
-    def _expired(self) -> _Expired:
-        """Return the next batch of old blocks and index entries to delete.
+    def _expired(self, oldest: int) -> _Expired:
+        """Return the next batch of blocks and index entries to delete below `oldest`.
 
         Block 1 is never deleted, because stored headers are compressed relative to its
         header. Blocks that change the validator set are never deleted, because finality
@@ -131,14 +137,16 @@ class Maintenance:
         expired = _Expired(store.deleted_below)
         needed = {1, *(record.height for record in self.genesis.continued)}
         parent = store.header_up_to(expired.end - 1) or self.genesis.header
-        end = min(store.oldest, expired.end + PRUNE_STEP_BLOCKS)
+        end = min(oldest, expired.end + PRUNE_STEP_BLOCKS)
         while expired.end < end and len(expired.transactions) < PRUNE_STEP_TRANSACTIONS:
             height = expired.end
             expired.end += 1
             if stored := store.at(height):
                 block = Block.decode(stored.block)
                 expired.transactions += block.transaction_hashes()
-                expired.log_entries += entries_of(height, store.receipts(height) or ())
+                receipts = store.receipts(height) or ()
+                expired.log_entries += entries_of(height, receipts)
+                expired.preimages += preimages_in(receipts)
                 is_change = block.header.extra_data != parent.extra_data
                 if not is_change and height not in needed:
                     expired.heights.append(height)

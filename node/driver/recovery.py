@@ -18,6 +18,7 @@ log = logging.getLogger(__name__)
 
 FLUSH_EVERY = 64
 REPORT_EVERY = 1_000
+HEIGHTS_PER_QUERY = 10_000
 
 
 async def recover(
@@ -45,10 +46,12 @@ async def recover(
         await lanes.executor(partial(_replay, executor, stored))
         if stored.height % REPORT_EVERY == 0:
             log.info("executed block %d of %d again", stored.height, newest)
-    for stored in _from(store, max(store.indexed_height() + 1, store.oldest)):
+    for count, stored in enumerate(_unindexed(store), 1):
         store.stage(_final(stored, head.validators))
-        if stored.height % FLUSH_EVERY == 0 or stored.height == newest:
+        if count % FLUSH_EVERY == 0 or stored.height == newest:
             await lanes.background(store.flush)
+        if count % REPORT_EVERY == 0:
+            log.info("indexed block %d of %d again", stored.height, newest)
     return head
 
 
@@ -89,6 +92,18 @@ def _from(store: BlockStore, height: int) -> Iterator[StoredBlock]:
     while (stored := store.at(height)) is not None:
         yield stored
         height += 1
+
+
+def _unindexed(store: BlockStore) -> Iterator[StoredBlock]:
+    """Yield the blocks that the transaction index lacks, in ascending order. That
+    includes the blocks that pruning or a restore has kept below `store.oldest`.
+    """
+    first = store.indexed_height() + 1
+    for start in range(first, store.oldest, HEIGHTS_PER_QUERY):
+        last = min(start + HEIGHTS_PER_QUERY, store.oldest) - 1
+        heights = sorted(height for height, _ in store.blooms(start, last))
+        yield from filter(None, map(store.at, heights))
+    yield from _from(store, max(first, store.oldest))
 
 
 def _replay(executor: Executor, stored: StoredBlock) -> None:

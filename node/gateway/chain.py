@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
+from statistics import median_low
 from typing import Any, TypeVar
 
 from chandlery.node.chain.block import Block, Header, Log, Receipt, encode_receipt
@@ -35,6 +36,7 @@ from chandlery.node.chain.validators import (
 from chandlery.node.devchain.fork_client import Question
 from chandlery.node.execution.dev import RemoteFailed
 from chandlery.node.gateway.nodes import Ask, Nodes, log
+from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.trie import EMPTY_TRIE_ROOT, list_root
 from chandlery.node.primitives.types import Address, Hash32
 
@@ -99,6 +101,10 @@ class ProvenChain:
         A chain can be restarted without the signatures of a validator quorum. The
         gateway follows such a restart only if the user has accepted it.
         """
+        self.reported_height = 0
+        """The median of the nodes' unverified heights. A minority cannot inflate it."""
+        self.why_behind = ""
+        """Why the block at `reported_height` cannot be verified, or "" if it can."""
         self._turn = threading.Lock()
         self._domain = SigningDomain(genesis.chain_id, genesis.digest)
         self._spans: list[tuple[int, ValidatorSet]] = [(0, genesis.validators)]
@@ -120,9 +126,9 @@ class ProvenChain:
         """
         before = self.head.number
         questions: list[Question] = [("eth_blockNumber", [])]
-        told = {_height(found[0]) for found in self.nodes.each(questions)}
-        unaccepted = ""
-        for number in sorted(told - {0}, reverse=True):
+        told = [_height(found[0]) for found in self.nodes.each(questions)]
+        unaccepted = failure = ""
+        for number in sorted(set(told) - {0}, reverse=True):
             if number <= self.head.number:
                 # This node's latest block is not beyond the verified head. Clear any
                 # error about an unaccepted chain restart.
@@ -132,12 +138,35 @@ class ProvenChain:
                 self.header(number)
                 unaccepted = ""
             except RemoteFailed as error:  # No node has a valid proof for this height.
+                failure = str(error)
                 if isinstance(error.__cause__, NotAccepted):
                     unaccepted = str(error)
         if unaccepted not in ("", self.unaccepted):
             log.error(unaccepted)
         self.unaccepted = unaccepted
+        if told:
+            self._note_lag(median_low(told), failure)
         return self.head.number > before
+
+    def _note_lag(self, reported_height: int, failure: str) -> None:
+        reason = ""
+        if reported_height > self.head.number:
+            reason = (
+                f"the nodes report block {reported_height}, but no block after "
+                f"{self.head.number} can be verified: {failure}"
+            )
+        if reason and not self.why_behind and not self.unaccepted:
+            log.warning(reason)
+        self.reported_height, self.why_behind = reported_height, reason
+
+    def preimage(self, digest: Hash32) -> bytes | None:
+        """Return the value with this hash, or None if no node supplies it."""
+        question: Question = ("chandlery_getPreimage", ["0x" + digest.hex()])
+        for [found] in self.nodes.each([question]):
+            with suppress(ValueError):  # Another node may have the value.
+                if keccak256(value := bytes_of(found)) == digest:
+                    return value
+        return None
 
     def is_shown(self) -> bool:
         """Return whether any node has this chain's genesis block."""

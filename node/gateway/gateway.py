@@ -56,13 +56,19 @@ from chandlery.node.execution.executor import (
 )
 from chandlery.node.execution.select import open_forked_executor
 from chandlery.node.gateway.chain import ProvenChain, bytes_of
-from chandlery.node.gateway.nodes import Nodes
+from chandlery.node.gateway.nodes import HistoryPruned, Nodes
 from chandlery.node.primitives import trie
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
-from chandlery.node.rpc.chain import Chain, Pending, PooledTransaction
+from chandlery.node.rpc.chain import (
+    PRUNED_HISTORY,
+    Chain,
+    Pending,
+    PooledTransaction,
+    sync_progress,
+)
 from chandlery.node.rpc.dispatch import Handler
-from chandlery.node.rpc.errors import server_error
+from chandlery.node.rpc.errors import RpcError, server_error
 from chandlery.node.rpc.service import RpcService
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import Dropped, DropReason, PoolLimits
@@ -92,7 +98,7 @@ class Gateway:
 
     The gateway omits data that it cannot verify. It reports no peers, no evidence of
     validator misbehaviour and an empty transaction pool. Its `qbft_status` has only the
-    height of the latest verified block.
+    height of the latest verified block, and `syncing` if the nodes are ahead of it.
     """
 
     def __init__(self, proven: ProvenChain, config: RpcConfig) -> None:
@@ -130,6 +136,8 @@ class Gateway:
                     "no node serves a block that the validators of this genesis "
                     "signed: is it the right genesis file, and are the nodes running?"
                 )
+            if chain.why_behind and not chain.head.number:
+                raise RemoteFailed(chain.why_behind)
             gateway = cls(chain, config)
             await gateway.rpc.start()
         except BaseException:
@@ -142,6 +150,8 @@ class Gateway:
             raise server_error(self.chain.unaccepted)
         try:
             return await handler(raw)
+        except HistoryPruned as error:
+            raise RpcError(PRUNED_HISTORY, str(error)) from None
         except RemoteFailed as error:
             raise server_error(str(error)) from None
 
@@ -314,6 +324,9 @@ class GatewayChain(Chain):
         is_made = 0 < number <= self.head.number
         return self._proven.certificate(number) if is_made else None
 
+    def preimage(self, digest: Hash32) -> bytes | None:
+        return self._proven.preimage(digest)
+
     def view(self, digest: Hash32) -> StateView:
         number = self._proven.number_of(digest)
         if number is None:
@@ -334,7 +347,9 @@ class GatewayChain(Chain):
         return self._proven.signers(number + 1).addresses
 
     def status(self) -> dict[str, Any]:
-        return {"syncing": None, "peers": [], "head": {"height": self.head.number}}
+        height, highest = self.head.number, self._proven.reported_height
+        syncing = sync_progress(height, highest) if highest > height else None
+        return {"syncing": syncing, "peers": [], "head": {"height": height}}
 
     # -- pending transactions
 

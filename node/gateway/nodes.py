@@ -21,11 +21,12 @@ from chandlery.node.chain.proofs import NotAccepted, ProofInvalid
 from chandlery.node.devchain.fork_client import Failure, OriginClient, Question
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.execution.dev import RemoteFailed
+from chandlery.node.rpc.chain import PRUNED_HISTORY
 
 T = TypeVar("T")
 Ask = Callable[[Sequence[Question]], list[Any]]
 """A function that sends a batch of requests to one node and returns the results. It
-raises Absent if any result is null or an error.
+raises Absent or HistoryPruned if any result is null or an error.
 """
 
 TIMEOUT_MS = 2_000
@@ -39,6 +40,10 @@ log = logging.getLogger("chandlery.gateway")
 
 class Absent(Exception):
     """The node returned null or an error instead of the requested data."""
+
+
+class HistoryPruned(RemoteFailed):
+    """A node has pruned the requested block, and no other node supplied it."""
 
 
 class Nodes:
@@ -65,12 +70,14 @@ class Nodes:
         that case the `__cause__` of RemoteFailed is a NotAccepted error.
         """
         reason = "no node gives an answer that can be verified"
-        unaccepted = None
+        unaccepted = pruned = None
         for client in tuple(self._order):
             try:
                 return prove(partial(_told, client))
             except Absent as absence:
                 reason = str(absence)
+            except HistoryPruned as error:
+                pruned = error
             except RemoteFailed as error:
                 self._demote(client, str(error))
             except NotAccepted as error:
@@ -79,6 +86,8 @@ class Nodes:
             except BAD_RESPONSE_ERRORS as error:
                 log.error("%s sent a false response: %s", client.shown, error)
                 self._demote(client, "")
+        if pruned and not unaccepted:
+            raise pruned
         raise RemoteFailed(str(unaccepted or reason)) from unaccepted
 
     def ask(self, questions: Sequence[Question], check: Callable[[list[Any]], T]) -> T:
@@ -126,7 +135,8 @@ def _told(client: OriginClient, questions: Sequence[Question]) -> list[Any]:
     answers = client.ask(questions)
     for (method, _), answer in zip(questions, answers, strict=True):
         if isinstance(answer, Failure):
-            raise Absent(answer.message)
+            kind = HistoryPruned if answer.code == PRUNED_HISTORY else Absent
+            raise kind(answer.message)
         if answer is None:
             raise Absent(f"no node has the data requested by {method}")
     return answers

@@ -232,6 +232,7 @@ READS = (
     "qbft_getCommitCertificate",
     *("qbft_getValidatorsByBlockNumber", "qbft_getReceiptProof"),
     *("chandlery_publicNodes", "chandlery_getTransactionStatus"),
+    "chandlery_getPreimage",
 )
 """Name prefixes of the read-only methods that the public port serves."""
 SENDING = "eth_sendRawTransaction"

@@ -180,6 +180,10 @@ class Chain(ABC):
         """
         return []
 
+    def preimage(self, digest: Hash32) -> bytes | None:
+        """Return the value with this hash if a pruned block logged it, or None."""
+        return None
+
     # -- Reading blocks and state
 
     async def read(self, work: Callable[[], T]) -> T:
@@ -397,6 +401,15 @@ class Chain(ABC):
         """
         known = self.state_after(self.head).nonce(sender)
         return max(known, self.pool.next_nonce(sender) or 0)
+
+
+def sync_progress(current: int, highest: int) -> dict[str, str]:
+    """Return the result of `eth_syncing` for a chain that is behind."""
+    return {
+        "startingBlock": "0x0",
+        "currentBlock": hex(current),
+        "highestBlock": hex(highest),
+    }
 
 
 def _rows(

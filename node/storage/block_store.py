@@ -9,15 +9,16 @@ hashes. The transaction index is in a second file that can be rebuilt from this 
 
 All blocks from height `oldest` on are stored. A node that prunes or was started from a
 snapshot keeps only a few earlier blocks: block 1 and those that changed the validator
-set.
+set. It also keeps the preimages that earlier blocks logged (`node.storage.preimages`).
 """
 
+import logging
 import sqlite3
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import lru_cache
-from itertools import accumulate, repeat
+from itertools import accumulate, islice, repeat
 from pathlib import Path
 from shlex import quote
 from threading import Lock, get_ident
@@ -34,6 +35,10 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import DiskFull, StorageFailed, StoredBlock
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.storage.index_coverage import COVERAGE_SCHEMA, Coverage
+from chandlery.node.storage.preimages import preimages_in
+
+log = logging.getLogger(__name__)
 
 BUSY_TIMEOUT_S = 5.0
 
@@ -167,16 +172,31 @@ def remedy(path: Path) -> str:
     )
 
 
-SCHEMA_VERSION = 1
+def prepare_index(connection: sqlite3.Connection, path: Path, schema: str) -> Coverage:
+    """Create an index's tables if its file is new, and return the blocks that it
+    covers. Raises StorageFailed if the file is truncated or has another format.
+    """
+    check_length(connection, path)
+    if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():
+        version = f"PRAGMA user_version = {SCHEMA_VERSION};"
+        connection.executescript(f"BEGIN; {schema} {COVERAGE_SCHEMA} {version} COMMIT")
+    if connection.execute("PRAGMA user_version").fetchone()[0] != SCHEMA_VERSION:
+        raise StorageFailed("it has the format of another release")
+    return Coverage.load(connection)
+
+
+def discard_index(path: Path, cause: object) -> None:
+    """Delete the files of a closed index, and log why it must be rebuilt."""
+    reason = getattr(cause, "__cause__", None) or cause
+    log.warning("rebuilding the index %s: %s", path, reason)
+    for suffix in ("-wal", "-shm", ""):
+        path.with_name(path.name + suffix).unlink(missing_ok=True)
+
+
+SCHEMA_VERSION = 2
+"""The format version of both indexes."""
 MAX_STAGED_BLOCKS = 256
-MAX_DELETED_ROWS = 2_000
-"""Maximum number of obsolete rows to delete from the `blooms` table each time the
-transaction index is written to disk. The table needs only its newest row, but earlier
-releases stored one row per block.
-"""
 INDEX_SCHEMA = """
--- Only its newest height is of use: how far the index reaches.
-CREATE TABLE blooms (height INTEGER PRIMARY KEY, bloom BLOB NOT NULL);
 CREATE TABLE transactions (
     hash BLOB PRIMARY KEY, height INTEGER NOT NULL, position INTEGER NOT NULL
 ) WITHOUT ROWID;
@@ -213,17 +233,27 @@ class TransactionIndex:
         version is replaced by an empty one, because the index can be rebuilt from the
         stored blocks.
         """
-        self.height: int = 0
+        self.coverage = self._staged_up_to = Coverage()
         self._path = path
         self._lock = Lock()
         self._staged: dict[int, tuple[Hash32, ...]] = {}
         self._locations: dict[Hash32, tuple[int, int]] = {}
         try:
             self._open()
-        except (StorageFailed, sqlite3.Error):
-            for suffix in ("", "-wal", "-shm"):
-                path.with_name(path.name + suffix).unlink(missing_ok=True)
+        except (StorageFailed, sqlite3.Error) as error:
+            discard_index(path, error)
             self._open()
+
+    @property
+    def height(self) -> int:
+        """The height of the last block whose entries are on disk."""
+        return self.coverage.last
+
+    def reset(self, reason: str) -> None:
+        """Replace the index with an empty one."""
+        self.close()
+        discard_index(self._path, reason)
+        self._open()
 
     def stage(self, header: Header, hashes: tuple[Hash32, ...]) -> None:
         """Add a block's transactions to the index in memory. The next `flush` writes
@@ -237,29 +267,24 @@ class TransactionIndex:
                     "not keep up"
                 )
             self._staged[height] = hashes
+            if height > self._staged_up_to.last:
+                self._staged_up_to = Coverage(last=height, digest=header.digest)
             places = zip(repeat(height), range(len(hashes)))
             self._locations.update(zip(hashes, places, strict=True))
 
-    def flush(self) -> None:
-        """Write the index entries that are only in memory to disk. Raises StorageFailed
-        or DiskFull.
+    def flush(self, oldest: int = 1) -> None:
+        """Write the index entries that are only in memory to disk. `oldest` is the
+        height of the oldest unpruned block. Raises StorageFailed or DiskFull.
         """
         with self._lock:
             staged = sorted(self._staged.items())
+            coverage = self._staged_up_to._replace(first=oldest)
         if not staged:
             return
-        height = max(self.height, staged[-1][0])
         with transaction(self._writer, self._path):
-            self._writer.execute(
-                "INSERT OR REPLACE INTO blooms VALUES (?, '')", (height,)
-            )
-            self._writer.execute(
-                "DELETE FROM blooms WHERE height IN "
-                "(SELECT height FROM blooms WHERE height < ? LIMIT ?)",
-                (height, MAX_DELETED_ROWS),
-            )
+            coverage.save(self._writer)
             self._insert([(at, hashes) for at, hashes in staged if hashes])
-        self.height = height
+        self.coverage = coverage
         with self._lock:
             for height, hashes in staged:
                 del self._staged[height]
@@ -281,11 +306,12 @@ class TransactionIndex:
         rows = self._reader.rows(query, transaction_hash)
         return rows[0] if rows else None
 
-    def remove(self, hashes: Sequence[Hash32]) -> None:
-        """Remove the transactions of pruned blocks from the index. Raises
-        StorageFailed.
+    def remove(self, hashes: Sequence[Hash32], oldest: int = 1) -> None:
+        """Remove the transactions of pruned blocks, which are below the height
+        `oldest`, from the index. Raises StorageFailed.
         """
         with transaction(self._writer, self._path):
+            self.coverage._replace(first=oldest).save(self._writer)
             delete = "DELETE FROM transactions WHERE hash = ?"
             self._writer.executemany(delete, zip(sorted(hashes)))
 
@@ -307,19 +333,12 @@ class TransactionIndex:
     def _open(self) -> None:
         with translated(self._path), ExitStack() as opened:
             self._writer = opened.enter_context(closing(connect(self._path, "NORMAL")))
-            check_length(self._writer, self._path)
+            coverage = prepare_index(self._writer, self._path, INDEX_SCHEMA)
             # Let SQLite sort in memory instead of in temporary files.
             self._writer.execute("PRAGMA temp_store = MEMORY")
-            if self._writer.execute("PRAGMA user_version").fetchone()[0] == 0:
-                self._writer.executescript(INDEX_SCHEMA)
-                self._writer.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-            version = self._writer.execute("PRAGMA user_version").fetchone()[0]
-            if version != SCHEMA_VERSION:
-                raise StorageFailed(f"{self._path} has version {version}")
-            row = self._writer.execute("SELECT max(height) FROM blooms").fetchone()
             self._reader = opened.enter_context(closing(Reader(self._path, "NORMAL")))
             self._opened = opened.pop_all()
-        self.height = row[0] or 0
+        self.coverage = self._staged_up_to = coverage
 
 
 PACKED = b"\x01"
@@ -402,6 +421,10 @@ CREATE TABLE bodies (digest BLOB PRIMARY KEY, height INTEGER, block BLOB NOT NUL
 CREATE TABLE validator_sets (digest BLOB PRIMARY KEY, addresses BLOB NOT NULL);
 CREATE TABLE evidence (digest BLOB PRIMARY KEY, content BLOB NOT NULL);
 """
+PREIMAGES_SCHEMA = (
+    "CREATE TABLE IF NOT EXISTS preimages (digest BLOB PRIMARY KEY, value BLOB)"
+)
+PREIMAGE_BATCH = 1_000
 APPEND = "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?)"
 SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 ADD_VALIDATORS = "INSERT OR IGNORE INTO validator_sets VALUES (?, ?)"
@@ -417,6 +440,26 @@ HEADER_UP_TO = (
     "SELECT header FROM blocks WHERE height <= ? ORDER BY height DESC LIMIT 1"
 )
 STORED = "SELECT height, digest, header, block, certificate FROM blocks"
+
+
+def export_preimages(
+    connection: sqlite3.Connection, below: int
+) -> Iterator[list[bytes]]:
+    """Yield, in batches, the preimages that a block store needs if its oldest block is
+    at the height `below`. Raises sqlite3.Error, zlib.error and RlpError.
+    """
+    values = _preimages_below(connection, below)
+    while batch := list(islice(values, PREIMAGE_BATCH)):
+        yield batch
+
+
+def _preimages_below(connection: sqlite3.Connection, height: int) -> Iterator[bytes]:
+    # A store that only earlier releases have opened lacks the table.
+    if connection.execute("PRAGMA table_info(preimages)").fetchall():
+        yield from (row[0] for row in connection.execute("SELECT value FROM preimages"))
+    query = "SELECT receipts FROM blocks WHERE height < ? AND length(receipts)"
+    for (receipts,) in connection.execute(query, (height,)):
+        yield from preimages_in(unpack_receipts(receipts))
 
 
 class SqliteBlockStore:
@@ -448,6 +491,8 @@ class SqliteBlockStore:
             """
             lookups = TransactionIndex(folder / LOOKUPS_FILE)
             self._lookups = opened.enter_context(closing(lookups))
+            if reason := lookups.coverage.mismatch(self.oldest, self.height_of):
+                lookups.reset(reason)
             # Cache each block's decoded receipts, because clients request them one
             # transaction at a time.
             self._receipts = lru_cache(CACHED_RECEIPTS)(self._read_receipts)
@@ -465,6 +510,7 @@ class SqliteBlockStore:
             self._named: ValidatorSet | None = None
             """The validator set that was stored most recently."""
             with translated(self._path):
+                self._writer.execute(PREIMAGES_SCHEMA)
                 self._writer.execute(DROP_BODIES)
             self._opened = opened.pop_all()
 
@@ -477,7 +523,7 @@ class SqliteBlockStore:
         folder.mkdir(parents=True, exist_ok=True)
         with closing(connect(path, "FULL")) as connection:
             with translated(path):
-                connection.executescript(SCHEMA)
+                connection.executescript(SCHEMA + PREIMAGES_SCHEMA)
             with transaction(connection, path):
                 rows = [("identity", identity), ("genesis", genesis_hash)]
                 connection.executemany("INSERT INTO meta VALUES (?, ?)", rows)
@@ -557,10 +603,22 @@ class SqliteBlockStore:
             self._writer.execute(SET_META, ("oldest", height))
         self.oldest = height
 
+    def add_preimages(self, values: Iterable[bytes]) -> None:
+        """Store values under their Keccak-256 hashes. Raises StorageFailed."""
+        if rows := sorted((keccak256(value), value) for value in values):
+            with transaction(self._writer, self._path):
+                insert = "INSERT OR IGNORE INTO preimages VALUES (?, ?)"
+                self._writer.executemany(insert, rows)
+
+    def preimage(self, digest: Hash32) -> bytes | None:
+        """Return the value with this hash if a pruned block logged it, or None."""
+        row = self._row("SELECT value FROM preimages WHERE digest = ?", digest)
+        return row[0] if row else None
+
     def unindex(self, hashes: Sequence[Hash32]) -> None:
         """Remove transactions from the index. This must not overlap with `flush`."""
         if hashes:
-            self._lookups.remove(hashes)
+            self._lookups.remove(hashes, self.oldest)
 
     def delete(self, heights: Sequence[int], deleted_below: int) -> None:
         """Delete the pruned blocks at `heights`, and record that deletion is complete
@@ -660,7 +718,7 @@ class SqliteBlockStore:
         """Write the transaction index entries that are only in memory to disk. Raises
         StorageFailed or DiskFull.
         """
-        self._lookups.flush()
+        self._lookups.flush(self.oldest)
 
     def staged_blocks(self) -> int:
         return self._lookups.staged_blocks

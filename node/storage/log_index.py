@@ -9,11 +9,10 @@ blocks. Each row is one integer: a 31-bit key followed by a 32-bit block height.
 is a checksum of an address, or of a topic and its position. A checksum collision only
 causes an unnecessary block read.
 
-The index file is rebuilt if it is missing, damaged or belongs to another chain. For
-blocks that are not indexed yet, a query returns every block that has transactions.
+The index file is rebuilt if it is missing, damaged or does not match the stored blocks.
+For blocks that are not indexed yet, a query returns every block that has transactions.
 """
 
-import logging
 import sqlite3
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
@@ -28,19 +27,16 @@ from chandlery.node.storage.block_store import (
     FileDamaged,
     Reader,
     SqliteBlockStore,
-    check_length,
     connect,
+    discard_index,
+    prepare_index,
     transaction,
     translated,
 )
-
-log = logging.getLogger(__name__)
+from chandlery.node.storage.index_coverage import Coverage
 
 FILE = "logs.db"
-SCHEMA = """
-CREATE TABLE IF NOT EXISTS logs (entry INTEGER PRIMARY KEY);
-CREATE TABLE IF NOT EXISTS progress (genesis BLOB PRIMARY KEY, height INTEGER NOT NULL);
-"""
+SCHEMA = "CREATE TABLE logs (entry INTEGER PRIMARY KEY);"
 HEIGHT_BITS = 32
 HEIGHT_MASK = (1 << HEIGHT_BITS) - 1
 KEY_MASK = (1 << 31) - 1
@@ -68,10 +64,10 @@ class LogIndex:
         self._path = folder / FILE
         self._store = store
         self._is_damaged = False
-        self.height = self._saved = 0
-        """`height` is the number of the last indexed block. `_saved` is the value of
-        `height` that was last written to disk, and may be lower.
-        """
+        self.height = 0
+        """The number of the last indexed block."""
+        self._saved = Coverage()
+        """The coverage that is recorded on disk, which may end below `height`."""
         try:
             self._open()
         except (StorageFailed, sqlite3.Error) as error:
@@ -96,10 +92,13 @@ class LogIndex:
                 last = height
                 break
         # If the blocks had no logs, save the indexed height only once every STEP_BLOCKS
-        # blocks, so that an idle chain seldom writes to disk.
-        if entries or last - self._saved >= STEP_BLOCKS:
+        # blocks, so that an idle chain seldom writes to disk. A pruned block cannot be
+        # checked at startup, so the saved height must also stay ahead of pruning.
+        is_due = last - self._saved.last >= STEP_BLOCKS
+        is_pruned = 0 < self._saved.last < self._store.oldest
+        if (entries or is_due or is_pruned) and (header := self._store.header_at(last)):
             insert = "INSERT OR IGNORE INTO logs SELECT value FROM json_each(?)"
-            self._write(insert, entries, last)
+            self._write(insert, entries, Coverage(last=last, digest=header.digest))
         self.height = last
         return last < head.height or self._is_damaged
 
@@ -109,7 +108,7 @@ class LogIndex:
         """
         if entries:
             delete = "DELETE FROM logs WHERE entry IN (SELECT value FROM json_each(?))"
-            self._write(delete, entries, self.height)
+            self._write(delete, entries, self._saved)
 
     def heights(
         self,
@@ -183,39 +182,33 @@ class LogIndex:
                 heights, last = set(ordered), ordered[-1]
         return heights, last
 
-    def _write(self, statement: str, entries: list[int], height: int) -> None:
-        """Insert or delete index rows with `statement`, and save the indexed height.
+    def _write(self, statement: str, entries: list[int], covered: Coverage) -> None:
+        """Insert or delete index rows with `statement`, and save the coverage.
 
         All rows go into one SQL statement, because Python must reacquire the GIL after
         each statement. The rows are sorted so that no database page is written twice.
         """
-        progress = "INSERT OR REPLACE INTO progress VALUES (?, ?)"
         try:
             with transaction(self._writer, self._path):
                 self._writer.execute(statement, (_json(sorted(entries)),))
-                self._writer.execute(progress, (self._store.genesis_hash, height))
+                covered._replace(first=self._store.oldest).save(self._writer)
         except FileDamaged:
             self._is_damaged = True
-        self._saved = height
+        self._saved = covered
 
     def _open(self) -> None:
         with translated(self._path), ExitStack() as opened:
             self._writer = opened.enter_context(closing(connect(self._path, "NORMAL")))
-            check_length(self._writer, self._path)
-            self._writer.executescript(SCHEMA)
-            progress = dict(self._writer.execute("SELECT * FROM progress"))
-            if progress.keys() - {self._store.genesis_hash}:
-                raise StorageFailed("it belongs to another chain")
+            coverage = prepare_index(self._writer, self._path, SCHEMA)
+            if reason := coverage.mismatch(self._store.oldest, self._store.height_of):
+                raise StorageFailed(reason)
             self._reader = opened.enter_context(closing(Reader(self._path, "NORMAL")))
             self._opened = opened.pop_all()
-        self.height = self._saved = progress.get(self._store.genesis_hash, 0)
+        self.height, self._saved = coverage.last, coverage
 
     def _replace(self, cause: object) -> None:
-        reason = getattr(cause, "__cause__", None) or cause
-        log.warning("rebuilding the log index %s: %s", self._path, reason)
         self.height = 0
-        for suffix in ("-wal", "-shm", ""):
-            self._path.with_name(self._path.name + suffix).unlink(missing_ok=True)
+        discard_index(self._path, cause)
         self._open()
         self._is_damaged = False
 

@@ -35,6 +35,7 @@ class MadeNode:
         self.height = 5
         self.url = ""
         self.asked: set[str] = set()
+        self.withheld: set[str] = set()
 
     async def answer(self, request: web.Request) -> web.Response:
         asked = await request.json()
@@ -49,6 +50,8 @@ class MadeNode:
         self.asked.add(asked["method"])
         if asked["method"] == "eth_blockNumber":
             return hex(self.height)
+        if asked["method"] in self.withheld:
+            return None
         number = int(asked["params"][0], 16)
         if asked["method"] == "eth_getBlockByNumber":
             return header_json(self.chain.header(number))
@@ -126,6 +129,25 @@ async def test_a_running_gateway_says_so_to_everybody_and_sends_nothing(
             assert "eth_sendRawTransaction" not in node.asked
         finally:
             await gateway.close()
+
+
+async def test_a_gateway_that_cannot_verify_the_head_is_syncing_or_does_not_start(
+    node: MadeNode,
+) -> None:
+    node.height = 1
+    gateway = await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
+    try:
+        node.height, node.withheld = 2, {"qbft_getCommitCertificate"}
+        await asyncio.to_thread(
+            wait_until, lambda: gateway.chain.why_behind, "it notices", PATIENCE_S
+        )
+        handlers = gateway.rpc.dispatcher.handlers(["eth_syncing"])
+        syncing = await handlers["eth_syncing"]([])
+        assert (syncing["currentBlock"], syncing["highestBlock"]) == ("0x1", "0x2")
+    finally:
+        await gateway.close()
+    with pytest.raises(RemoteFailed, match="no block after 0 can be verified"):
+        await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
 
 
 # In these tests, one node accepts requests but does not respond.

@@ -76,6 +76,7 @@ class ChainMethods:
             "qbft_getEvidence": self.evidence,
             "qbft_status": self.status,
             "chandlery_publicNodes": self.public_nodes,
+            "chandlery_getPreimage": self.preimage,
         }
 
     async def chain_id(self, raw: Any) -> str:
@@ -196,7 +197,10 @@ class ChainMethods:
 
         def find() -> bytes | None:
             number = self._chain.height_of(block_id)
-            return None if number is None else self._chain.certificate(number)
+            found = self._chain.certificate(number) if number else None
+            if number and found is None:
+                self._chain.check_not_pruned(number)
+            return found
 
         # An older certificate is read from disk with its block, which may be large.
         read = self._chain.read if block_id == LATEST else self._chain.read_history
@@ -236,7 +240,10 @@ class ChainMethods:
             block_id = LATEST
 
         def find() -> tuple[int, tuple[Address, ...]]:
-            number = self._chain.require_block(block_id).header.number
+            number = self._chain.height_of(block_id)
+            # A pruned block is gone, but its validators are still known.
+            if number is None or number >= self._chain.oldest:
+                number = self._chain.require_block(block_id).header.number
             return number, self._chain.validators(number)
 
         number, found = await self._chain.read_history(find)
@@ -360,6 +367,20 @@ class ChainMethods:
         """
         Params(raw, 0)
         return self._chain.public_nodes()
+
+    async def preimage(self, raw: Any) -> str | None:
+        """Return a value that a pruned block logged with its hash. Params: [hash].
+
+        Pruning and snapshots keep the value of every log whose data is `(bytes32 hash,
+        bytes value)`, if `hash` is the value's Keccak-256 hash and the value has at
+        most 1,024 bytes. The shop logs encrypted delivery addresses in this form.
+
+        The result is null if no pruned block logged the value. Search the remaining
+        blocks with `eth_getLogs` first.
+        """
+        digest = Params(raw, 1).hash(0)
+        found = await self._chain.read_history(lambda: self._chain.preimage(digest))
+        return None if found is None else hex_data(found)
 
 
 # Methods that fill in a transaction's missing fields and describe the chain's rules.

@@ -136,6 +136,7 @@ class LogMethods:
             return number, number
         first = self._bound(request.get("fromBlock"), head)
         last = self._bound(request.get("toBlock"), head)
+        self._chain.check_not_pruned(last)
         if first > last:
             raise invalid_params(REVERSED_RANGE)
         if last > head and request.get("toBlock") != "pending":
@@ -211,6 +212,9 @@ class LogMethods:
                     "results; ask for smaller ranges",
                 )
         # Blocks may have been pruned during the scan.
+        if request.get("fromBlock") == "earliest" and first < self._chain.oldest:
+            first = self._chain.oldest
+            answer = [log for log in answer if int(log["blockNumber"], 16) >= first]
         self._chain.check_not_pruned(first)
         return answer
 

@@ -14,8 +14,10 @@ from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import load_genesis
 from chandlery.node.chain.proofs import CertifiedHeader, SetChange, verify_finality
 from chandlery.node.chain.validators import CommitCertificate
-from chandlery.node.config import ConfigError, load_config
+from chandlery.node.config import ConfigError, RpcConfig, load_config
 from chandlery.node.driver.ports import StorageFailed
+from chandlery.node.gateway.gateway import Gateway
+from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError
 from chandlery.node.storage.block_store import SqliteBlockStore
 from tests.node.app.history import (
@@ -165,6 +167,8 @@ async def test_a_pruned_node_says_what_it_lacks_and_still_proves_receipts(
         for method, *params in (
             ("eth_getBlockByNumber", hex(OLDEST - 1), False),
             ("eth_getBalance", CONTRACT, "0x30"),
+            ("qbft_getCommitCertificate", "0x30"),
+            ("eth_getLogs", {**logs_filter(20), "toBlock": "0x30"}),
             ("eth_getLogs", logs_filter(500, "0x0")),
         ):
             with pytest.raises(RpcError, match="pruned history") as refused:
@@ -183,6 +187,27 @@ async def test_a_pruned_node_says_what_it_lacks_and_still_proves_receipts(
     assert len(verify_finality(certified(proof), changes, load_genesis(folder))) == 2
 
 
+async def test_a_gateway_follows_a_validator_change_in_pruned_history(
+    folder, monkeypatch
+):
+    monkeypatch.setattr("chandlery.node.gateway.nodes.TIMEOUT_MS", 60_000)
+    await prune(folder, **PRUNING)
+    async with opened(folder, **PRUNING) as node:
+        node.driver.store.add_preimages([b"\x07"])
+        urls = [f"http://127.0.0.1:{node.rpc.port}"]
+        gateway = await Gateway.open(load_genesis(folder), urls, RpcConfig(port=0))
+        try:
+            assert await rpc(gateway, "eth_blockNumber") == hex(HEIGHT)
+            assert await rpc(gateway, "eth_syncing") is False
+            digest = "0x" + keccak256(b"\x07").hex()
+            assert await rpc(gateway, "chandlery_getPreimage", digest) == "0x07"
+            with pytest.raises(RpcError) as refused:
+                await rpc(gateway, "eth_getLogs", logs_filter(20, "0x0"))
+            assert refused.value.code == 4444
+        finally:
+            await gateway.close()
+
+
 @pytest.mark.parametrize("step", ["unindex", "delete"])
 async def test_interrupted_pruning_is_finished_by_the_next_start(
     folder, monkeypatch, step
@@ -195,8 +220,21 @@ async def test_interrupted_pruning_is_finished_by_the_next_start(
         async with opened(folder, **PRUNING) as node:
             with pytest.raises(StorageFailed, match="the disk is gone"):
                 await node.driver.run()
-    await prune(folder, **{"storage.archive": False})
+    async with opened(folder, **{"storage.archive": False}) as node:
+        store = node.driver.store
+        await until(lambda: store.deleted_below == store.oldest > 1)
+    await prune(folder, **PRUNING)
     assert_pruned(folder)
+
+
+async def test_a_rebuilt_index_includes_blocks_kept_below_the_oldest(folder, history):
+    await prune(folder, **PRUNING)
+    (folder / "blocks" / "index.db").unlink()
+    async with opened(folder, **PRUNING) as node:
+        for height in (CHANGE_HEIGHT, HEIGHT):
+            sent = transaction_of(history, height)
+            receipt = await rpc(node, "eth_getTransactionReceipt", sent)
+            assert receipt["blockNumber"] == hex(height)
 
 
 async def test_a_pruned_node_without_its_state_names_the_restore(folder):

@@ -1,0 +1,44 @@
+"""Records which blocks an index was built from, so that it can be checked at startup.
+
+An index is a separate file. After a restore or a partial copy it may be ahead of the
+block store, describe other blocks at the same heights, or lack older blocks.
+"""
+
+from collections.abc import Callable
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from chandlery.node.primitives.types import ZERO_HASH, Hash32
+
+COVERAGE_SCHEMA = """
+CREATE TABLE coverage (first INTEGER NOT NULL, last INTEGER NOT NULL, digest BLOB);
+INSERT INTO coverage VALUES (1, 0, zeroblob(32));
+"""
+
+
+class Coverage(NamedTuple):
+    """The first and last height that an index covers, and the last block's hash."""
+
+    first: int = 1
+    last: int = 0
+    digest: Hash32 = ZERO_HASH
+
+    @classmethod
+    def load(cls, connection: Connection) -> "Coverage":
+        """Read an index's coverage. Raises sqlite3.Error."""
+        return cls(*connection.execute("SELECT * FROM coverage").fetchone())
+
+    def save(self, connection: Connection) -> None:
+        """Write the coverage, in the transaction that changes the index's entries."""
+        connection.execute("UPDATE coverage SET first = ?, last = ?, digest = ?", self)
+
+    def mismatch(self, oldest: int, height_of: Callable[[Hash32], int | None]) -> str:
+        """Return why the index does not match a block store, or "" if it does.
+
+        One hash is enough, because it commits to all earlier blocks.
+        """
+        if self.last and height_of(self.digest) != self.last:
+            return f"its block {self.last} is not in the block store"
+        if self.first > oldest:
+            return f"it lacks the blocks before {self.first}"
+        return ""
