@@ -26,8 +26,9 @@ unless a subclass overrides `error`:
 """
 
 import difflib
+import math
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, fields, is_dataclass
 from functools import cache
 from types import NoneType, UnionType
@@ -60,6 +61,15 @@ class Within:
     high: float = 10**12
 
 
+@dataclass(frozen=True, slots=True)
+class Limit(Within):
+    """The range of a limit that would refuse all work at 0. A value of 0 therefore
+    selects the field's default.
+    """
+
+    high: float = math.inf
+
+
 class OneOf(tuple[str, ...]):
     """The allowed values of a string field."""
 
@@ -72,27 +82,33 @@ class OneOf(tuple[str, ...]):
 @dataclass(frozen=True, slots=True)
 class Form:
     """A validation rule for a settings field. `is_right` tests a value, and `wanted`
-    describes the valid values for use in error messages.
+    describes the valid values for use in error messages. With `is_secret`, an error
+    never shows the value.
     """
 
     is_right: Callable[[Any], bool]
     wanted: str
+    is_secret: bool = False
 
 
 class Fields:
     """Reads and validates the fields of one TOML table or JSON object.
 
     The parameter `where` is the name by which error messages refer to the table.
+    `sources` has the names of values that came from elsewhere, such as flags, by field.
     """
 
     error: Callable[[str], Exception] = Unreadable
 
-    def __init__(self, table: object, where: str) -> None:
+    def __init__(
+        self, table: object, where: str, sources: Mapping[str, str] | None = None
+    ) -> None:
         if not isinstance(table, dict):
             raise self.error(f"{where}: a table is needed, not {shown(table)}")
         self._table: dict[str, Any] = dict(table)
         self._expected: set[str] = set()
         self._asked: set[str] = set()
+        self._sources = sources or {}
         self.where = where
 
     def expect(self, names: Iterable[str]) -> None:
@@ -152,7 +168,8 @@ class Fields:
         if isinstance(value, bool) or not isinstance(value, int):
             raise self._wrong(name, "a whole number", value)
         if not low <= value <= high:
-            raise self._wrong(name, f"a whole number from {low} to {high}", value)
+            span = f"of {low} or more" if high == math.inf else f"from {low} to {high}"
+            raise self._wrong(name, f"a whole number {span}", value)
         return value
 
     def flag(self, name: str, default: object = ...) -> bool:
@@ -228,6 +245,8 @@ class Fields:
         if isinstance(rule, Form):
             value = self.take(name, default)
             if not rule.is_right(value):
+                if rule.is_secret:
+                    raise self.error(f"{self._source(name)}: {rule.wanted} is needed")
                 raise self._wrong(name, rule.wanted, value)
             return tuple(value) if get_origin(hint) is tuple else value
         if isinstance(rule, OneOf):
@@ -235,7 +254,8 @@ class Fields:
         if hint in (int, float):
             read = self.integer if hint is int else self.number
             limits = rule if isinstance(rule, Within) else Within()
-            return read(name, default, limits.low, limits.high)
+            number = read(name, default, limits.low, limits.high)
+            return default if number == 0 and isinstance(rule, Limit) else number
         if is_dataclass(hint):
             is_there = self.has(name) or default is ...
             return self.inner(name).record(_kind(hint)) if is_there else default
@@ -260,12 +280,15 @@ class Fields:
         left = self._expected - set(self._table)
         return f"; {shown(close[0])} is unknown: {did_you_mean(close[0], left)}"
 
+    def _source(self, name: str) -> str:
+        return self._sources.get(name, f"{self.where}.{name}")
+
     def _wrong(self, name: str, wanted: str, value: object) -> Exception:
         hint = ""
         if "number" in wanted and isinstance(value, str) and _NUMBER.fullmatch(value):
             hint = "; write it without quotes"
         return self.error(
-            f"{self.where}.{name}: {wanted} is needed, not {shown(value)}{hint}"
+            f"{self._source(name)}: {wanted} is needed, not {shown(value)}{hint}"
         )
 
 

@@ -14,15 +14,17 @@ limit is never ignored. Settings on which all validators must agree are in
 `genesis.json` instead.
 """
 
+import math
 import os
 import re
 from collections.abc import Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
 from ipaddress import ip_network
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 from chandlery.common.documents import Unreadable, did_you_mean, read_toml
+from chandlery.common.settings import Fields, Form, Limit, OneOf, Within
 
 PREFIX = "CHANDLERY_"
 VARIABLES = {
@@ -66,33 +68,78 @@ class ConfigError(ValueError):
     exit_code = 2
 
 
+class ConfigFields(Fields):
+    """Validates a table of settings, and raises ConfigError."""
+
+    error = ConfigError
+
+
+def _is_text(value: object) -> bool:
+    return isinstance(value, str)
+
+
+def _is_host(value: object) -> bool:
+    return isinstance(value, str) and value.count(":") != 1
+
+
+def _are_texts(value: object) -> bool:
+    return isinstance(value, list | tuple) and all(map(_is_text, value))
+
+
+def _are_networks(value: Any) -> bool:
+    try:
+        return _are_texts(value) and all(ip_network(v, strict=False) for v in value)
+    except ValueError:
+        return False
+
+
+Host = Annotated[str, Form(_is_host, "a host without its port")]
+Port = Annotated[int, Within(0, 65_535)]
+Count = Annotated[int, Within(0, math.inf)]
+Maximum = Annotated[int, Limit()]
+Secret = Annotated[str, Form(_is_text, "a quoted string", is_secret=True)]
+Texts = Annotated[tuple[str, ...], Form(_are_texts, "a list of quoted strings")]
+Networks = Annotated[
+    tuple[str, ...], Form(_are_networks, "a list of IP addresses or CIDR ranges")
+]
+ExecutorKind = Annotated[str, OneOf("auto", "native", "pyevm")]
+SourcedValues = dict[str, tuple[Any, str]]
+"""Maps a key such as `rpc.port` to its value and the place where it was set."""
+
+
 @dataclass(frozen=True, slots=True)
 class P2pConfig:
     """Peer-to-peer connections."""
 
-    host: str = "127.0.0.1"
+    host: Host = "127.0.0.1"
     """The address on which the node listens for peers."""
-    port: int = 30301
-    """The TCP port on which the node listens for peers."""
+    port: Port = 30301
+    """The TCP port on which the node listens for peers; 0 selects a free port."""
     address: str = ""
     """The `HOST:PORT` at which other nodes reach this one, if that differs from `host`
     and `port`. `auto` selects the IP address from which peers see this node connect.
     Nodes gossip this value, so other operators need not edit their `peers` setting when
     it changes.
     """
-    peers: tuple[str, ...] = ()
+    peers: Texts = ()
     """The peers to dial, each as `0x<node address>@host:port`."""
-    observers: tuple[str, ...] = ()
+    observers: Texts = ()
     """The addresses of nodes that may connect without being validators."""
+    routes: str = ""
+    """The path of a file with peer lines that replace all other endpoints of these
+    peers. The running node applies changes to the file. The supervisor of a local
+    network sets this, to send traffic through relays during a partition or delay.
+    """
     tls: bool = True
     """Whether peer connections use TLS. Turn it off only to measure its cost."""
-    max_peers: int = 64
-    """Maximum number of connected validators and invited nodes."""
-    max_followers: int = 16
-    """Maximum number of connected non-validator nodes that have no invitation. It
-    applies only if the network's genesis lets anyone connect.
+    max_peers: Maximum = 64
+    """Maximum number of connected validators and invited nodes. 0 selects the default.
     """
-    standby_ms: int = 25
+    max_followers: Count = 16
+    """Maximum number of connected non-validator nodes that have no invitation. It
+    applies only if the network's genesis lets anyone connect. 0 allows none.
+    """
+    standby_ms: Count = 25
     """An obsolete setting. It is accepted, so that old files still load, but has no
     effect.
     """
@@ -102,50 +149,55 @@ class P2pConfig:
 class RpcConfig:
     """The private JSON-RPC port, which serves HTTP, WebSocket and the web pages."""
 
-    host: str = "127.0.0.1"
+    host: Host = "127.0.0.1"
     """The address to listen on."""
-    port: int = 8545
-    """The TCP port to listen on."""
-    token: str = field(default="", repr=False)
+    port: Port = 8545
+    """The TCP port to listen on; 0 selects a free port."""
+    token: Secret = field(default="", repr=False)
     """A secret of at least 16 characters. If it is set, every client must send
     `Authorization: Bearer TOKEN`, or use the URL `http://token:TOKEN@HOST:PORT`.
     """
-    allowed_hosts: tuple[str, ...] = ("localhost", "127.0.0.1", "[::1]")
+    allowed_hosts: Texts = ("localhost", "127.0.0.1", "[::1]")
     """The names that a request's Host header may have, as a defence against DNS
     rebinding. `*` allows any name.
     """
-    cors_origins: tuple[str, ...] = ()
+    cors_origins: Texts = ()
     """The origins of other web pages that may send requests. `*` allows any origin."""
-    max_body_bytes: int = 10_000_000
+    max_body_bytes: Maximum = 10_000_000
     """Maximum size of a request body or WebSocket message. The default is twice geth's
-    limit, to allow for `eth_call` requests that override the code of many contracts.
+    limit, to allow for `eth_call` requests that override the code of many contracts. 0
+    selects the default.
     """
-    max_batch: int = 1_000
+    max_batch: Maximum = 1_000
     """Maximum number of requests in a JSON-RPC batch. The default equals geth's limit
-    and the largest batch that the viem library sends.
+    and the largest batch that the viem library sends. 0 selects the default.
     """
-    max_log_blocks: int = 100_000
+    max_log_blocks: Maximum = 100_000
     """Maximum number of blocks that one log query may scan. Indexers typically ask for
-    2,000 to 10,000. A scan also has a time limit.
+    2,000 to 10,000. A scan also has a time limit. 0 selects the default.
     """
-    max_log_results: int = 50_000
-    """Maximum number of logs in one response."""
-    call_gas_cap: int = 50_000_000
-    """Maximum gas for `eth_call`, gas estimation and other simulated calls."""
-    call_timeout_ms: int = 5_000
-    """Maximum execution time of `eth_call`, gas estimation and other simulated calls.
+    max_log_results: Maximum = 50_000
+    """Maximum number of logs in one response. 0 selects the default."""
+    call_gas_cap: Maximum = 50_000_000
+    """Maximum gas for `eth_call`, gas estimation and other simulated calls. 0 selects
+    the default.
     """
-    max_websockets: int = 100
-    """Maximum number of open WebSocket connections."""
-    max_subscriptions: int = 1_000
+    call_timeout_ms: Maximum = 5_000
+    """Maximum execution time of `eth_call`, gas estimation and other simulated calls. 0
+    selects the default.
+    """
+    max_websockets: Count = 100
+    """Maximum number of open WebSocket connections. 0 allows none."""
+    max_subscriptions: Count = 1_000
     """Maximum number of subscriptions per WebSocket connection. The ethers library
-    creates one subscription for each event that a web page listens to.
+    creates one subscription for each event that a web page listens to. 0 allows none.
     """
-    rate_per_s: int = 200_000
+    rate_per_s: Maximum = 200_000
     """Maximum number of JSON-RPC calls per second from one client address. A client may
-    make that many calls in one burst. Each call in a batch counts separately.
+    make that many calls in one burst. Each call in a batch counts separately. 0 selects
+    the default.
     """
-    trusted_proxies: tuple[str, ...] = ()
+    trusted_proxies: Networks = ()
     """The IP addresses or CIDR ranges of reverse proxies whose X-Forwarded-For header
     identifies the client.
     """
@@ -157,9 +209,9 @@ class PublicConfig:
     signed transactions, needs no token, and takes its other limits from `[rpc]`.
     """
 
-    host: str = "0.0.0.0"
+    host: Host = "0.0.0.0"
     """The address to listen on."""
-    port: int = 0
+    port: Port = 0
     """The TCP port to listen on; 0 disables the public port."""
     certificate: str = ""
     """A PEM certificate file, relative to the node's directory, which enables HTTPS.
@@ -167,13 +219,13 @@ class PublicConfig:
     """
     key: str = ""
     """The PEM file with the certificate's unencrypted private key."""
-    rate_per_s: int = 200
-    """Maximum calls per second from one client address."""
+    rate_per_s: Maximum = 200
+    """Maximum calls per second from one client address. 0 selects the default."""
     url: str = ""
     """The URL at which clients reach the public JSON-RPC port. The node announces this
     URL to other nodes and to the storefront.
     """
-    trusted_proxies: tuple[str, ...] = ()
+    trusted_proxies: Networks = ()
     """The IP addresses or CIDR ranges of reverse proxies whose X-Forwarded-For header
     identifies the client on the public port.
     """
@@ -185,9 +237,11 @@ class StorageConfig:
 
     archive: bool = True
     """Whether the state of every block stays readable."""
-    state_window: int = 128
-    """Number of recent blocks whose state stays readable when `archive` is false."""
-    keep_blocks: int = 0
+    state_window: Annotated[int, Within(1, math.inf)] = 128
+    """Number of recent blocks whose state stays readable when `archive` is false. 0 is
+    refused.
+    """
+    keep_blocks: Count = 0
     """Number of recent blocks to keep, with their receipts and logs; 0 keeps all. Any
     other value needs `archive = false`, and must be at least 512 and at least
     `state_window`.
@@ -198,23 +252,23 @@ class StorageConfig:
 class ExecutorConfig:
     """The EVM implementation that executes blocks."""
 
-    kind: str = "auto"
+    kind: ExecutorKind = "auto"
     """The executor: `native` (revm, in Rust) or `pyevm` (py-evm). `auto` selects the
     native executor if it is installed.
     """
-    verify_with: str = ""
+    verify_with: Annotated[str, OneOf("", "native", "pyevm")] = ""
     """A second EVM implementation that re-executes every block as a cross-check. The
     node stops if the results of the two implementations differ.
     """
-    threads: int = 0
+    threads: Count = 0
     """Number of threads of the native executor; 0 means one per core."""
-    memory_mib: int = 1_024
-    """Approximate memory limit of the native executor's state."""
-    checkpoint_blocks: int = 128
+    memory_mib: Annotated[int, Within(64, math.inf)] = 1_024
+    """Approximate memory limit of the native executor's state. 0 is refused."""
+    checkpoint_blocks: Annotated[int, Within(1, math.inf)] = 128
     """Approximate maximum number of blocks that the native executor re-executes after a
-    crash.
+    crash. 0 is refused.
     """
-    crypto: str = "avx2"
+    crypto: Annotated[str, OneOf("library", "avx2", "avx512")] = "avx2"
     """The implementation of signatures and Keccak hashing in the native executor.
     `library` selects libsecp256k1 and alloy. `avx2` and `avx512` select chandlery's own
     SIMD code, which uses at most the named instruction set and only instructions that
@@ -226,25 +280,29 @@ class ExecutorConfig:
 class TxpoolConfig:
     """Limits of the transaction pool (mempool)."""
 
-    max_transactions: int = 20_000
-    """Maximum number of transactions in the pool."""
-    max_bytes: int = 64_000_000
-    """Maximum total size of the transactions in the pool."""
-    max_per_sender: int = 4_096
-    """Maximum number of transactions from one sender."""
-    lifetime_s: int = 3 * 3600
-    """Time after which a transaction that is still in the pool is dropped."""
-    min_priority_fee_wei: int = 0
-    """Minimum priority fee per gas that a transaction must offer to enter the pool."""
+    max_transactions: Maximum = 20_000
+    """Maximum number of transactions in the pool. 0 selects the default."""
+    max_bytes: Maximum = 64_000_000
+    """Maximum total size of the transactions in the pool. 0 selects the default."""
+    max_per_sender: Maximum = 4_096
+    """Maximum number of transactions from one sender. 0 selects the default."""
+    lifetime_s: Maximum = 3 * 3600
+    """Time after which a transaction that is still in the pool is dropped. 0 selects
+    the default.
+    """
+    min_priority_fee_wei: Count = 0
+    """Minimum priority fee per gas that a transaction must offer to enter the pool. 0
+    accepts any fee.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class MetricsConfig:
     """The HTTP port that serves `/metrics` (Prometheus), `/live` and `/ready`."""
 
-    host: str = "127.0.0.1"
+    host: Host = "127.0.0.1"
     """The address to listen on."""
-    port: int = 0
+    port: Port = 0
     """The TCP port to listen on; 0 selects a free port."""
 
 
@@ -252,9 +310,9 @@ class MetricsConfig:
 class LogConfig:
     """The node's log."""
 
-    level: str = "info"
+    level: Annotated[str, OneOf("debug", "info", "warning", "error")] = "info"
     """The lowest severity that is logged."""
-    format: str = "auto"
+    format: Annotated[str, OneOf("auto", "json", "plain")] = "auto"
     """The format of log lines. `auto` selects plain text on a terminal, and JSON
     otherwise.
     """
@@ -279,23 +337,10 @@ class NodeConfig:
     log: LogConfig = field(default_factory=LogConfig)
 
 
-CHOICES = {
-    "executor.kind": ("auto", "native", "pyevm"),
-    "executor.verify_with": ("", "native", "pyevm"),
-    "executor.crypto": ("library", "avx2", "avx512"),
-    "log.level": ("debug", "info", "warning", "error"),
-    "log.format": ("auto", "json", "plain"),
-}
-SECRETS = ("rpc.token",)
 MIN_KEPT_BLOCKS = 512
 """Minimum value of `keep_blocks`. A snapshot needs the newest 257 blocks. The rest is a
 margin, because the node keeps deleting old blocks while a snapshot is written.
 """
-MINIMUMS = {
-    "storage.state_window": 1,
-    "executor.memory_mib": 64,
-    "executor.checkpoint_blocks": 1,
-}
 SECTIONS: dict[str, Any] = {
     f.name: f.default_factory for f in fields(NodeConfig) if f.name != "directory"
 }
@@ -322,10 +367,18 @@ def load_config(
     for key, value in (overrides or {}).items():
         if value is not None:
             values[key] = (value, f"--{key.replace('.', '-')}")
-    sections = {
-        section: factory(**_section_values(section, factory, values))
-        for section, factory in SECTIONS.items()
-    }
+    return build_config(directory, values)
+
+
+def build_config(directory: Path, values: SourcedValues) -> NodeConfig:
+    """Validate settings, and fill in the defaults. Raises ConfigError."""
+    sections = {}
+    for section, record in SECTIONS.items():
+        table, sources = {}, {}
+        for key, (value, source) in values.items():
+            if (name := key.removeprefix(f"{section}.")) != key:
+                table[name], sources[name] = value, source
+        sections[section] = ConfigFields(table, section, sources).record(record)
     _check_pruning(sections["storage"])
     return NodeConfig(directory, **sections)
 
@@ -385,25 +438,31 @@ def _variables() -> list[str]:
     return [*settings, *OTHER_VARIABLES]
 
 
-def _read_toml(path: Path) -> dict[str, tuple[Any, str]]:
+def _read_toml(path: Path) -> SourcedValues:
     if not path.exists():
         raise ConfigError(
             f"{path.parent} is not a node directory: it has no node.toml; create one "
             "with `chandlery init`"
         )
     try:
-        data = read_toml(path)
+        return flatten_sections(read_toml(path), str(path))
     except Unreadable as error:
         raise ConfigError(str(error)) from None
+
+
+def flatten_sections(data: Mapping[str, Any], where: str) -> SourcedValues:
+    """Return the settings in the tables of a node.toml. Raises ConfigError for an
+    unknown section or key.
+    """
     values = {}
     for section, content in data.items():
         if section not in SECTIONS or not isinstance(content, dict):
-            raise ConfigError(f"{path}: {_unknown(section, SECTIONS, 'section')}")
+            raise ConfigError(f"{where}: {_unknown(section, SECTIONS, 'section')}")
         known = {f.name for f in fields(SECTIONS[section])}
         for key, value in content.items():
             if key not in known:
-                raise ConfigError(f"{path} [{section}]: {_unknown(key, known, 'key')}")
-            values[f"{section}.{key}"] = (value, f"{path} [{section}] {key}")
+                raise ConfigError(f"{where} [{section}]: {_unknown(key, known, 'key')}")
+            values[f"{section}.{key}"] = (value, f"{where} [{section}] {key}")
     return values
 
 
@@ -445,48 +504,3 @@ def _default(key: str) -> Any:
     section, name = key.split(".")
     found: Field[Any] = {f.name: f for f in fields(SECTIONS[section])}[name]
     return found.default if found.default is not MISSING else ()
-
-
-def _section_values(
-    section: str, factory: Any, values: Mapping[str, tuple[Any, str]]
-) -> dict[str, Any]:
-    return {
-        f.name: _checked(f"{section}.{f.name}", *values[f"{section}.{f.name}"])
-        for f in fields(factory)
-        if f"{section}.{f.name}" in values
-    }
-
-
-def _is_network(text: str) -> bool:
-    try:
-        ip_network(text, strict=False)
-    except ValueError:
-        return False
-    return True
-
-
-def _checked(key: str, value: Any, source: str) -> Any:
-    expected = type(_default(key))
-    if isinstance(value, list):
-        value = tuple(value)
-    # Keep secret values out of error messages. For example, an unquoted RPC token of
-    # only digits is parsed as a number, and the type error would print the token.
-    got = "another type" if key in SECRETS else repr(value)
-    if type(value) is not expected:
-        wanted = "a list" if expected is tuple else expected.__name__
-        raise ConfigError(f"{source}: expected {wanted}, got {got}")
-    if expected is tuple and not all(isinstance(part, str) for part in value):
-        raise ConfigError(f"{source}: expected quoted strings, got {got}")
-    if key.endswith(".host") and value.count(":") == 1:
-        raise ConfigError(f"{source}: expected a host without its port, got {got}")
-    if key.endswith(".trusted_proxies") and not all(map(_is_network, value)):
-        raise ConfigError(f"{source}: expected IP addresses or CIDR ranges, got {got}")
-    if key in CHOICES and value not in CHOICES[key]:
-        raise ConfigError(f"{source}: expected one of {CHOICES[key]}, got {value!r}")
-    if key.endswith(".port") and not 0 <= value <= 65_535:
-        raise ConfigError(f"{source}: a port must be between 0 and 65535, got {value}")
-    if expected is int and value < 0:
-        raise ConfigError(f"{source}: must not be negative, got {value}")
-    if key in MINIMUMS and value < MINIMUMS[key]:
-        raise ConfigError(f"{source}: must be {MINIMUMS[key]} or more, got {value}")
-    return value

@@ -3,11 +3,13 @@ names.
 """
 
 import re
+from dataclasses import fields
 from pathlib import Path
 
 import pytest
 
-from chandlery.node.config import ConfigError, foreign_variables, load_config
+from chandlery.node.config import SECTIONS, ConfigError, foreign_variables, load_config
+from tools.reference.source import descriptions
 
 ROOT = Path(__file__).parents[2]
 
@@ -85,17 +87,17 @@ def test_every_variable_that_the_sources_read_is_known() -> None:
     [
         ("[rpc]\nprot = 1\n", "did you mean 'port'"),
         ("[rcp]\nport = 1\n", "did you mean 'rpc'"),
-        ('[rpc]\nport = "x"\n', "expected int"),
-        ("[rpc]\nport = 70000\n", "between 0 and 65535"),
-        ("[rpc]\nmax_batch = -1\n", "must not be negative"),
-        ("[storage]\nstate_window = 0\n", "must be 1 or more, got 0"),
-        ("[executor]\nmemory_mib = 8\n", "must be 64 or more, got 8"),
-        ('[executor]\nkind = "quick"\n', "expected one of"),
-        ("[rpc]\nport = 8545.0\n", "expected int, got 8545.0"),
-        ("[rpc]\nport = true\n", "expected int, got True"),
+        ('[rpc]\nport = "x"\n', "a whole number"),
+        ("[rpc]\nport = 70000\n", "from 0 to 65535"),
+        ("[rpc]\nmax_batch = -1\n", "max_batch: .* 0 or more"),
+        ("[storage]\nstate_window = 0\n", "1 or more is needed, not 0"),
+        ("[executor]\nmemory_mib = 8\n", "64 or more is needed, not 8"),
+        ('[executor]\nkind = "quick"\n', "one of auto"),
+        ("[rpc]\nport = 8545.0\n", "whole number is needed, not 8545.0"),
+        ("[rpc]\nport = true\n", "whole number is needed, not True"),
         ('[rpc]\nhost = "127.0.0.1:8545"\n', "a host without its port"),
-        ("[rpc]\ncors_origins = [1]\n", "expected quoted strings"),
-        ("[rpc]\ntoken = 271828\n", "expected str, got another type"),
+        ("[rpc]\ncors_origins = [1]\n", "quoted strings"),
+        ("[rpc]\ntoken = 271828\n", "token: a quoted string is needed$"),
         ("[rpc]\nport = 1\nport = 2\n", "not valid TOML"),
         ("[rpc\n", "not valid TOML"),
         ("rpc = 1\n", "unknown section"),
@@ -136,3 +138,36 @@ def test_settings_are_read_as_an_editor_saves_them(tmp_path: Path) -> None:
 def test_a_directory_without_settings_is_no_node(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="chandlery init"):
         load_config(tmp_path, environment={})
+
+
+@pytest.mark.parametrize(
+    ("section", "key"),
+    [
+        (section, field.name)
+        for section, record in SECTIONS.items()
+        for field in fields(record)
+        if type(field.default) is int and field.name != "standby_ms"
+    ],
+)
+def test_every_number_set_to_zero_does_what_its_description_says(
+    tmp_path: Path, section: str, key: str
+) -> None:
+    record = SECTIONS[section]
+    description = " ".join(descriptions(record)[key].split())
+    assert re.search(r"[.;] 0 [a-z]", description)
+    (tmp_path / "node.toml").write_text(f"[{section}]\n{key} = 0\n")
+    if "0 is refused" in description:
+        with pytest.raises(ConfigError, match=key):
+            load_config(tmp_path, environment={})
+        return
+    loaded = getattr(load_config(tmp_path, environment={}), section)
+    expected = getattr(record(), key) if "0 selects the default" in description else 0
+    assert getattr(loaded, key) == expected
+
+
+def test_unusual_values_of_earlier_releases_still_load(tmp_path: Path) -> None:
+    (tmp_path / "node.toml").write_text(
+        f'[rpc]\nhost = ""\ncors_origins = [""]\ncall_gas_cap = {2**64}\n'
+    )
+    rpc = load_config(tmp_path, environment={}).rpc
+    assert (rpc.host, rpc.cors_origins, rpc.call_gas_cap) == ("", ("",), 2**64)

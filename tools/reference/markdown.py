@@ -60,7 +60,10 @@ def type_name(hint: Any) -> str:
         base, rule = arguments
         if isinstance(rule, OneOf):
             return ", ".join(map(value, rule))
-        high = "or more" if rule.high == Within().high else f"to {_number(rule.high)}"
+        if not isinstance(rule, Within):
+            return type_name(base)
+        is_open = rule.high in (Within().high, float("inf"))
+        high = "or more" if is_open else f"to {_number(rule.high)}"
         return f"{type_name(base)}, {_number(rule.low)} {high}"
     if origin is tuple:
         return f"list of {type_name(arguments[0])}s"
