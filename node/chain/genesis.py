@@ -269,7 +269,7 @@ def parse_genesis(
         genesis = Genesis(
             chain_id=_int(_field(config, "chainId"), "config.chainId"),
             consensus=_consensus(_table(config["qbft"], "config.qbft")),
-            alloc=_alloc(_table(_field(data, "alloc"), "alloc")),
+            alloc=parse_alloc(_table(_field(data, "alloc"), "alloc")),
             timestamp=_int(_field(data, "timestamp"), "timestamp"),
             base_fee_per_gas=_int(_field(data, "baseFeePerGas"), "baseFeePerGas"),
         )
@@ -425,13 +425,16 @@ def _fork_at(entry: object) -> ForkAt:
     return ForkAt(_int(_field(table, "height"), "height"), str(_field(table, "fork")))
 
 
-def _alloc(table: Mapping[str, Any]) -> dict[Address, GenesisAccount]:
+def parse_alloc(table: Mapping[str, Any]) -> dict[Address, GenesisAccount]:
+    """Parse the accounts of a genesis file. Raises ValueError."""
     found: dict[Address, GenesisAccount] = {}
     for text, account in table.items():
         try:
             at = parse_address(text)
         except ValueError as error:
-            raise ValueError(f"alloc: {text[:50]}: {error}") from None
+            # Text that is much longer than an address may be a private key.
+            key = text if len(text) <= 50 else f"account {len(found) + 1}"
+            raise ValueError(f"alloc: {key}: {error}") from None
         if at in found:
             raise ValueError(f"alloc: {text} is listed twice")
         found[at] = _account(_table(account, f"alloc.{text}"), f"alloc.{text}")

@@ -1,6 +1,6 @@
 """The Ethereum hard forks that a chain can run, and the limits that they set.
 
-A network starts with Prague, because it needs that fork's system contracts. Its
+A network starts with Prague or later, because it needs Prague's system contracts. Its
 validators can vote to switch to a later fork at a given height (see
 `node.chain.changes`). A development chain can run any of the forks, to test contracts
 that will be deployed elsewhere.
@@ -67,7 +67,7 @@ class BlobRules(NamedTuple):
         return total // self.fraction
 
 
-FORKS = (Hardfork.PRAGUE.label,)
+FORKS = (Hardfork.PRAGUE.label, Hardfork.OSAKA.label)
 """The forks that a network may start with."""
 HARDFORKS = tuple(fork.label for fork in Hardfork)
 

@@ -14,6 +14,7 @@ from chandlery.common.commands import CommandError
 from chandlery.node.chain.hardforks import HARDFORKS, MAX_CODE_BYTES, Hardfork
 from chandlery.node.cli.arguments import changed, check_bounds, flag_of, given
 from chandlery.node.devchain.fork_settings import ForkSettings, with_start
+from chandlery.node.networks.mnemonic import read_mnemonic
 
 ETHER = 10**18
 MAX_INT64 = 2**63 - 1
@@ -122,7 +123,6 @@ TOKEN_VARIABLE = "CHANDLERY_RPC_TOKEN"
 CHAIN_ID_MAX = 2**63 - 37  # EIP-2294 sets this maximum chain id.
 # Duplicates the executor's constant, because importing the executor is slow.
 MAX_TRANSACTION_BYTES = 131_072
-MNEMONIC_WORDS = (12, 15, 18, 21, 24)
 FIXED_SETTINGS = (
     "chain_id",
     "gas_limit",
@@ -385,29 +385,6 @@ def _path_of(arguments: argparse.Namespace) -> tuple[int, ...]:
         raise CommandError(f"--derivation-path: {error}") from None
 
 
-def read_mnemonic(text: str | None) -> str | None:
-    """Normalise the whitespace in a mnemonic, as wallets do.
-
-    Raises CommandError for a misspelt word, which would otherwise silently derive
-    different accounts. The error gives only the word's position, because the words are
-    secret.
-    """
-    words = (text or "").split()
-    if len(words) in MNEMONIC_WORDS:
-        from eth_account.hdaccount.mnemonic import Mnemonic
-        from eth_account.types import Language
-
-        known = Mnemonic(Language.ENGLISH).wordlist
-        strange = [at for at, word in enumerate(words, 1) if word not in known]
-        # Report an unknown word only if at least three quarters of the words are in the
-        # English word list. Otherwise the mnemonic is probably in another language.
-        if strange and len(strange) <= len(words) // 4:
-            raise CommandError(
-                f"--mnemonic: word {strange[0]} is not in the English BIP-39 word list"
-            )
-    return " ".join(words) or None
-
-
 def _check_is_same(arguments: argparse.Namespace, mnemonic: str) -> None:
     """Raise CommandError for an option that conflicts with the chain in --dir."""
     from chandlery.node.devchain.accounts import derive_accounts
@@ -459,6 +436,8 @@ def _run_network(arguments: argparse.Namespace) -> int:
         on_host,
         run_network,
     )
+    from chandlery.node.networks.planning import check_matches, plan_network
+    from chandlery.node.networks.settings import read_settings
 
     _check(arguments)
     for name in DEV_CHAIN_ONLY:
@@ -469,7 +448,7 @@ def _run_network(arguments: argparse.Namespace) -> int:
             )
     if arguments.hardfork not in (None, *FORKS):
         raise CommandError(
-            f"a network must start with {FORKS[0]}, because it needs that fork's "
+            f"a network must start with {' or '.join(FORKS)}, because it needs their "
             f"system contracts: --hardfork {arguments.hardfork} is for the dev chain"
         )
     plan = network_plan(
@@ -479,6 +458,11 @@ def _run_network(arguments: argparse.Namespace) -> int:
         arguments.executor or "auto",
         read_mnemonic(arguments.mnemonic) or MNEMONIC,
     )
+    names = ("validators", "chain_id", "hardfork", "executor")
+    settings = read_settings(None, given(arguments, names), flag_of)
+    if arguments.dir is not None and (arguments.dir / "descriptor.json").exists():
+        check_matches(arguments.dir, settings)
+    plan = plan_network(settings, plan)
     return run_network(on_host(plan, arguments.host), arguments.dir)
 
 

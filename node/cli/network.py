@@ -8,7 +8,7 @@ servers.
 import argparse
 import sys
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any
@@ -21,16 +21,16 @@ from chandlery.common.commands import (
     print_table,
 )
 from chandlery.node.app.diagnosis import countdown
-from chandlery.node.cli.arguments import changed, check_bounds, flag_of, given
+from chandlery.node.cli.network_options import (
+    add_network_arguments,
+    plan_of,
+    settings_of,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from chandlery.node.networks.layout import NetworkPlan, NodePlace
-
-
-PLAN_OPTIONS = ("validators", "chain_id", "host", "rpc_port", "p2p_port", "accounts")
-ACCOUNTS_MAX = 100_000
+    from chandlery.node.networks.layout import NodePlace
 
 
 def configure_init(parser: argparse.ArgumentParser) -> None:
@@ -42,78 +42,6 @@ def configure_init(parser: argparse.ArgumentParser) -> None:
     add_network_arguments(parser)
     add_json_flag(parser)
     parser.set_defaults(run=run_init)
-
-
-def add_network_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options for a new network, which `init` and `network up` share.
-
-    An option that is not given is None, and takes NetworkPlan's default.
-    """
-    parser.add_argument(
-        "--validators", type=int, metavar="N", help="number of validators (default: 4)"
-    )
-    parser.add_argument(
-        "--chain-id", type=int, metavar="ID", help="the chain id (default: 7101)"
-    )
-    parser.add_argument("--host", help="address to listen on (default: 127.0.0.1)")
-    parser.add_argument(
-        "--rpc-port",
-        type=int,
-        metavar="PORT",
-        help="JSON-RPC port of node1; the other nodes use the next ports, and 0 "
-        "selects free ports (default: 8545)",
-    )
-    parser.add_argument(
-        "--p2p-port",
-        type=int,
-        metavar="PORT",
-        help="peer port of node1; the other nodes use the next ports, and 0 selects "
-        "free ports (default: 30301)",
-    )
-    parser.add_argument(
-        "--accounts",
-        type=int,
-        metavar="N",
-        help="number of funded demo accounts (default: 10)",
-    )
-    _add_chain_arguments(parser)
-    parser.add_argument(
-        "--executor",
-        choices=("auto", "native", "pyevm"),
-        help="the nodes' EVM implementation (default: auto, which is native if "
-        "installed)",
-    )
-    parser.add_argument(
-        "--no-peer-tls",
-        action="store_true",
-        help="disable TLS between peers; use this only to measure its cost",
-    )
-
-
-def _add_chain_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the options for a new network's consensus settings."""
-    parser.add_argument(
-        "--zero-base-fee", action="store_true", help="make transactions free"
-    )
-    parser.add_argument(
-        "--allow-unprotected-txs",
-        action="store_true",
-        help="accept legacy transactions without a chain id, as needed to deploy the "
-        "ERC-1820 registry and the EIP-2470 factory",
-    )
-    parser.add_argument(
-        "--gas-limit",
-        type=int,
-        metavar="GAS",
-        help="the block gas limit (default: chosen from this machine's speed)",
-    )
-    parser.add_argument(
-        "--round-timeout-ms",
-        type=int,
-        metavar="MS",
-        help="timeout of the first consensus round (default: chosen from this "
-        "machine's speed)",
-    )
 
 
 def run_init(arguments: argparse.Namespace) -> int:
@@ -137,69 +65,10 @@ def run_init(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def plan_of(arguments: argparse.Namespace) -> "NetworkPlan":
-    """Build the `NetworkPlan` (the settings of a new network) from the command-line
-    arguments. Raises CommandError.
-    """
-    from chandlery.node.chain.genesis import ConsensusConfig
-    from chandlery.node.networks.calibration import calibrate
-    from chandlery.node.networks.layout import NetworkPlan
-
-    asked = {name: getattr(arguments, name) for name in PLAN_OPTIONS}
-    plan = NetworkPlan(**{name: v for name, v in asked.items() if v is not None})
-    _check(arguments, plan)
-    consensus = ConsensusConfig(
-        zero_base_fee=arguments.zero_base_fee,
-        allow_unprotected_txs=arguments.allow_unprotected_txs,
-    )
-    measured = calibrate(arguments.executor or "auto")
-    consensus = measured.fit(consensus, plan.validators)
-    if arguments.gas_limit is not None:
-        consensus = replace(consensus, gas_limit=arguments.gas_limit)
-    if arguments.round_timeout_ms is not None:
-        consensus = replace(consensus, round_timeout_ms=arguments.round_timeout_ms)
-    settings: dict[str, object] = {}
-    if arguments.executor:
-        settings["executor.kind"] = arguments.executor
-    if arguments.no_peer_tls:
-        settings["p2p.tls"] = False
-    return replace(plan, consensus=consensus, settings=settings)
-
-
-def _check(arguments: argparse.Namespace, plan: "NetworkPlan") -> None:
-    """Raise CommandError for a number out of range, or for overlapping port ranges."""
-    from chandlery.node.networks.layout import MAX_NODES
-
-    last_port = 65_535 - plan.validators + 1
-    for name, value, low, high in (
-        ("validators", plan.validators, 1, MAX_NODES),
-        ("chain_id", plan.chain_id, 1, 2**53 - 1),
-        ("accounts", plan.accounts, 0, ACCOUNTS_MAX),
-        ("rpc_port", plan.rpc_port, 0, last_port),
-        ("p2p_port", plan.p2p_port, 0, last_port),
-        ("gas_limit", arguments.gas_limit, 21_000, 2**63 - 1),
-        ("round_timeout_ms", arguments.round_timeout_ms, 1, 24 * 3_600_000),
-    ):
-        check_bounds(flag_of(name), value, low, high)
-    apart = abs(plan.rpc_port - plan.p2p_port)
-    if plan.rpc_port and plan.p2p_port and apart < plan.validators:
-        raise CommandError(
-            f"--rpc-port and --p2p-port are only {apart} apart, but {plan.validators} "
-            "nodes need that many consecutive ports from each"
-        )
-
-
 def _plain(value: object) -> object:
     if isinstance(value, bytes):
         return "0x" + value.hex()
     return str(value) if isinstance(value, Path) else value
-
-
-FIXED_SETTINGS = (
-    *("validators", "chain_id", "host", "rpc_port", "p2p_port", "gas_limit"),
-    *("round_timeout_ms", "zero_base_fee", "executor", "no_peer_tls"),
-    "allow_unprotected_txs",
-)
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -246,6 +115,7 @@ def run_up(arguments: argparse.Namespace) -> int:
         read_network,
         whole_one,
     )
+    from chandlery.node.networks.planning import check_matches
     from chandlery.node.networks.repair import lost_nodes, mend, take_free_ports
     from chandlery.node.networks.supervisor import (
         is_running,
@@ -256,18 +126,21 @@ def run_up(arguments: argparse.Namespace) -> int:
     directory: Path = arguments.directory
     if not directory.exists() or not any(directory.iterdir()):
         create_network(directory, plan_of(arguments))
-    elif not is_running(directory):
+    elif is_running(directory):
+        check_matches(directory, settings_of(arguments))
+    else:
         for sentence in (*mend(directory), *lost_nodes(directory)):
             print(sentence, file=sys.stderr)
+        settings = settings_of(arguments)
+        check_matches(directory, settings)
         for section in ("rpc", "p2p"):
-            if getattr(arguments, f"{section}_port") == 0:
+            if getattr(settings.values, f"{section}_port") == 0:
                 take_free_ports(directory, section)
         # If a node's metrics port is in use, give the node a free port. Ignore errors
         # here, because they are reported again when the nodes start.
         with suppress(NetworkError, ConfigError):
             take_free_ports(directory, "metrics")
     places = read_network(directory)
-    _check_is_same(arguments, places)
     correct_descriptor(directory, places)
     _warn_if_slow(whole_one(places))
     if arguments.foreground:
@@ -316,39 +189,6 @@ def _quorum_messages(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[s
         )
     elif signing < len(rows):
         yield "The other validators form a quorum, so the chain continues."
-
-
-def _check_is_same(arguments: argparse.Namespace, places: "list[NodePlace]") -> None:
-    """Raise CommandError for an option that conflicts with the existing network."""
-    asked = given(arguments, FIXED_SETTINGS)
-    if not asked:
-        return
-    from chandlery.node.chain.genesis import load_genesis
-    from chandlery.node.config import load_config
-    from chandlery.node.networks.layout import whole_one
-
-    first = whole_one(places).directory
-    config, genesis = load_config(first, environment={}), load_genesis(first)
-    there = {
-        "validators": len(places),
-        "chain_id": genesis.chain_id,
-        "host": config.rpc.host,
-        "rpc_port": config.rpc.port,
-        "p2p_port": config.p2p.port,
-        "gas_limit": genesis.consensus.gas_limit,
-        "round_timeout_ms": genesis.consensus.round_timeout_ms,
-        "zero_base_fee": genesis.consensus.zero_base_fee,
-        "allow_unprotected_txs": genesis.consensus.allow_unprotected_txs,
-        "executor": config.executor.kind,
-        "no_peer_tls": not config.p2p.tls,
-    }
-    if name := changed(asked, there):
-        flag = flag_of(name)
-        raise CommandError(
-            f"the network in {first.parent} was created with another {flag} "
-            f"({there[name]}), which cannot be changed here: leave out {flag}, or use "
-            "a new directory"
-        )
 
 
 def _warn_if_slow(place: "NodePlace") -> None:

@@ -12,22 +12,26 @@ can read it, and no node uses it.
 import json
 import os
 import re
+import shutil
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
 from importlib.metadata import version
-from itertools import permutations
+from itertools import permutations, product
 from pathlib import Path
 from typing import Any
 
-from chandlery.common.documents import Unreadable, read_json, read_text
+from chandlery.common.documents import Unreadable, read_json, read_text, write_file
 from chandlery.common.endpoints import place_of, url_here
-from chandlery.common.ports import free_ports, is_taken
+from chandlery.common.ports import free_ports, is_taken, why_taken
 from chandlery.common.processes.control import CONTROL_SOCKET
 from chandlery.common.processes.descriptor import publish_target
 from chandlery.node.chain.genesis import (
+    MAX_FILE_BYTES,
     ConsensusConfig,
     Genesis,
+    GenesisAccount,
     load_genesis,
     make_genesis,
 )
@@ -44,6 +48,7 @@ from chandlery.node.storage.keystore import (
     write_private,
 )
 from chandlery.node.transport.certificates import create_certificate
+from chandlery.node.transport.settings import Invitations
 
 MAX_NODES = 64
 DEMO_BALANCE_WEI = 1_000_000 * 10**18
@@ -54,6 +59,10 @@ validators.
 METRICS_ABOVE = 1_000
 MAX_PORT = 65_535
 NODE_NAME = re.compile(r"node\d+\Z")
+VALIDATOR = "validator"
+FOLLOWER = "follower"
+REMOVED = "removed"
+"""The subdirectory that keeps the directories of removed nodes."""
 
 
 class NetworkError(Exception):
@@ -78,6 +87,18 @@ class NetworkPlan:
     consensus: ConsensusConfig = field(default_factory=ConsensusConfig)
     settings: dict[str, Any] = field(default_factory=dict)
     """Settings for every node.toml, as "section.key": value."""
+    followers: int = 0
+    node_settings: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """Settings that override `settings`, by node name."""
+    alloc: Mapping[Address, GenesisAccount] = field(default_factory=dict)
+    """Accounts of the initial state."""
+    balances: Mapping[Address, int] = field(default_factory=dict)
+    """Initial balances in wei, which override all others."""
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the validators, and then those of the followers."""
+        return [f"node{n + 1}" for n in range(self.validators + self.followers)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,59 +115,141 @@ class NodePlace:
     there is an error, this object's other fields are taken from the network's
     descriptor.json.
     """
+    role: str = VALIDATOR
+    """`validator` or `follower`, as the network's descriptor.json lists the node."""
+
+    @property
+    def line(self) -> str:
+        """The text `0x<address>@HOST:PORT`, with which other nodes dial this one."""
+        return f"{hex_data(self.address)}@{self.p2p_address}"
 
 
 def create_network(directory: Path, plan: NetworkPlan) -> list[NodePlace]:
-    """Create all files below `directory`. Raises NetworkError."""
+    """Create all files below `directory`, or none. Raises NetworkError."""
     _validate(directory, plan)
-    directory.mkdir(parents=True, exist_ok=True)
-    names = [f"node{number}" for number in range(1, plan.validators + 1)]
-    for name in names:
-        (directory / name).mkdir()
-    keys = [create_node_key(directory / name) for name in names]
+    settings = _node_settings(plan)
+    keys = {name: PrivateKey.generate() for name in plan.names}
     demo = list(plan.account_keys)
     demo = demo or [PrivateKey.generate() for _ in range(plan.accounts)]
+    genesis = _genesis(plan, [key.address for key in keys.values()], demo)
+    text = json.dumps(genesis.to_json(), indent=1) + "\n"
+    if len(text) > MAX_FILE_BYTES:
+        raise NetworkError(f"alloc: the genesis would exceed {MAX_FILE_BYTES:,} bytes")
+    lines = {
+        name: f"0x{keys[name].address.hex()}@"
+        + place_of(own["p2p.host"], own["p2p.port"])
+        for name, own in settings.items()
+    }
+    followers = plan.names[plan.validators :]
+    with _new_directory(directory):
+        keep_from_git(directory)
+        (directory / "genesis.json").write_text(text)
+        _write_accounts(directory / "accounts.json", demo, genesis)
+        for name, key in keys.items():
+            peers = {"p2p.peers": [lines[other] for other in lines if other != name]}
+            write_node(directory / name, key, peers | settings[name], genesis)
+            for follower in followers:
+                Invitations(directory / name).allow(keys[follower].address)
+        places = [
+            replace(place, role=FOLLOWER) if place.name in followers else place
+            for place in read_network(directory)
+        ]
+        write_descriptor(directory, places, genesis)
+    return places
+
+
+@contextmanager
+def _new_directory(directory: Path) -> Iterator[None]:
+    """Create a directory or use an empty one, and undo all changes after an error."""
+    is_new = not directory.exists()
+    directory.mkdir(parents=True, exist_ok=True)
+    # Creating this file fails if another command is filling the same directory.
+    (directory / "genesis.json").touch(exist_ok=False)
+    try:
+        yield
+    except BaseException:
+        for child in [directory] if is_new else list(directory.iterdir()):
+            if child.is_dir():
+                shutil.rmtree(child)
+            else:
+                child.unlink()
+        raise
+
+
+def write_node(
+    node: Path, key: PrivateKey, settings: dict[str, Any], genesis: Genesis
+) -> None:
+    """Create the directory of one node."""
+    node.mkdir()
+    create_node_key(node, key=key)
+    mode = 0o600 if settings.get("rpc.token") else 0o666
+    write_file(node / "node.toml", render_toml(settings), mode)
+    (node / "genesis.json").write_text(json.dumps(genesis.to_json(), indent=1) + "\n")
+    create_certificate(node / "tls")
+    StateDirectory.create(node, genesis.digest, key.address)
+
+
+def _genesis(
+    plan: NetworkPlan, nodes: Sequence[Address], demo: Sequence[PrivateKey]
+) -> Genesis:
+    balances = {
+        **{key.address: plan.balance_wei for key in demo},
+        **dict.fromkeys(nodes, VOTING_BALANCE_WEI),
+        **{at: account.balance for at, account in plan.alloc.items()},
+        **plan.balances,
+    }
     genesis = make_genesis(
         chain_id=plan.chain_id,
-        validators=[key.address for key in keys],
-        balances={key.address: plan.balance_wei for key in demo}
-        | {key.address: VOTING_BALANCE_WEI for key in keys},
+        validators=nodes[: plan.validators],
+        balances={at: wei for at, wei in balances.items() if wei},
         consensus=plan.consensus,
         timestamp=int(time.time()),
     )
-    text = json.dumps(genesis.to_json(), indent=1) + "\n"
-    (directory / "genesis.json").write_text(text)
-    _write_accounts(directory / "accounts.json", demo, plan.balance_wei)
-    count = len(names)
-    free = free_ports(2 * count, plan.host)
+    imported = {
+        at: replace(account, balance=balances[at])
+        for at, account in plan.alloc.items()
+        if balances[at] or account.nonce or account.code
+    }
+    return (
+        replace(genesis, alloc={**genesis.alloc, **imported}) if imported else genesis
+    )
+
+
+def _node_settings(plan: NetworkPlan) -> dict[str, dict[str, Any]]:
+    """Return each node's settings, except for its peers. Raises NetworkError."""
+    count = len(plan.names)
+    try:
+        free = free_ports(2 * count, plan.host)
+    except OSError as error:
+        raise NetworkError(f"cannot listen on this host: {why_taken(error)}") from None
     rpc_ports = _ports(plan.rpc_port, count) or free[:count]
     p2p_ports = _ports(plan.p2p_port, count) or free[count:]
     admin_ports = metrics_ports(rpc_ports, are_fixed=bool(plan.rpc_port))
-    dialled = [
-        f"0x{key.address.hex()}@{place_of(plan.host, port)}"
-        for key, port in zip(keys, p2p_ports, strict=True)
-    ]
-    for at, name in enumerate(names):
-        node = directory / name
-        peers = [peer for other, peer in enumerate(dialled) if other != at]
-        settings = {
+    nodes = {}
+    for at, name in enumerate(plan.names):
+        own = nodes[name] = {
             "p2p.host": plan.host,
             "p2p.port": p2p_ports[at],
-            "p2p.peers": peers,
             "rpc.host": plan.host,
             "rpc.port": rpc_ports[at],
             "metrics.port": admin_ports[at],
-            "executor.threads": _threads(plan.validators),
+            "executor.threads": _threads(count),
             **plan.settings,
+            **plan.node_settings.get(name, {}),
         }
-        (node / "node.toml").write_text(render_toml(settings))
-        (node / "genesis.json").write_text(text)
-        create_certificate(node / "tls")
-        StateDirectory.create(node, genesis.digest, keys[at].address)
-    keep_from_git(directory)
-    places = read_network(directory)
-    write_descriptor(directory, places, genesis)
-    return places
+        # Peers and clients must know these ports before the node starts.
+        own["rpc.port"] = own["rpc.port"] or free[at]
+        own["p2p.port"] = own["p2p.port"] or free[count + at]
+    _check_ports_differ(nodes)
+    return nodes
+
+
+def _check_ports_differ(nodes: Mapping[str, Mapping[str, Any]]) -> None:
+    users: dict[int, str] = {}
+    for name, key in product(nodes, ("p2p.port", "rpc.port", "public.port")):
+        port, user = nodes[name].get(key), f"{key} of {name}"
+        if port and users.setdefault(port, user) != user:
+            raise NetworkError(f"{users[port]} and {user} are both {port}")
 
 
 def keep_from_git(directory: Path) -> None:
@@ -194,12 +297,12 @@ def metrics_ports(rpc_ports: Sequence[int], are_fixed: bool) -> list[int]:
     return wanted
 
 
-def _write_accounts(path: Path, keys: Sequence[PrivateKey], balance_wei: int) -> None:
+def _write_accounts(path: Path, keys: Sequence[PrivateKey], genesis: Genesis) -> None:
     rows = [
         {
             "address": to_checksum_address(key.address),
             "private_key": "0x" + key.secret.hex(),
-            "balance": hex(balance_wei),
+            "balance": hex(genesis.alloc.get(key.address, GenesisAccount()).balance),
         }
         for key in keys
     ]
@@ -260,9 +363,16 @@ def read_network(directory: Path) -> list[NodePlace]:
         raise NetworkError(
             f"{directory} holds no network; make one with `chandlery init {directory}`"
         )
+    roles = {name: place.role for name, place in described_places(directory).items()}
     return [
-        read_node(node) for node in sorted(found, key=lambda path: int(path.name[4:]))
+        replace(read_node(node), role=roles.get(node.name, VALIDATOR))
+        for node in sorted(found, key=lambda path: node_number(path.name))
     ]
+
+
+def node_number(name: str) -> int:
+    """Return the number in a node's name, such as 2 for node2."""
+    return int(name.removeprefix("node"))
 
 
 def described_places(directory: Path) -> dict[str, NodePlace]:
@@ -278,6 +388,7 @@ def described_places(directory: Path) -> dict[str, NodePlace]:
                 address=parse_address(row["address"]),
                 rpc_url=urls[row["name"]],
                 p2p_address=peers.get(row["name"], ""),
+                role=row.get("role", VALIDATOR),
             )
             for row in table["components"]
         }
@@ -322,7 +433,7 @@ def write_descriptor(
     directory: Path, places: Sequence[NodePlace], genesis: Genesis
 ) -> None:
     """Write descriptor.json, which tells clients the network's endpoints."""
-    n = len(places)
+    n = sum(place.role == VALIDATOR for place in places)
     publish_target(
         directory.resolve(),
         "chain",
@@ -332,7 +443,7 @@ def write_descriptor(
         components=[
             {
                 "name": place.name,
-                "role": "validator",
+                "role": place.role,
                 "address": hex_data(place.address),
             }
             for place in places

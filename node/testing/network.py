@@ -11,8 +11,8 @@ import random
 import signal
 import subprocess
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -20,15 +20,22 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from chandlery.common.endpoints import PAST_PROXIES
 from chandlery.common.installed import PYTHON_MODULE
 from chandlery.common.jsonrpc import RpcAnswerError, call
-from chandlery.common.relay import TcpRelay
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
-from chandlery.node.devchain.accounts import BALANCE_WEI, derive_accounts
+from chandlery.node.devchain.accounts import BALANCE_WEI
 from chandlery.node.networks.layout import (
     NetworkPlan,
     NodePlace,
+    change_settings,
     create_network,
-    render_toml,
+)
+from chandlery.node.networks.mnemonic import MNEMONIC
+from chandlery.node.networks.planning import plan_network
+from chandlery.node.networks.relays import RelayMesh
+from chandlery.node.networks.settings import (
+    GivenSettings,
+    NetworkSettings,
+    read_settings,
 )
 from chandlery.node.testing.background import Background
 
@@ -240,50 +247,6 @@ class Validator:
             return []
 
 
-class Link(TcpRelay):
-    """A TCP relay for the connection that one node opens to another node.
-
-    Each pair of nodes has two relays, because either node can open a connection. While
-    a link is cut, its connections stay open but carry no data. Restoring the link
-    closes those connections, so that the nodes reconnect.
-    """
-
-    open = TcpRelay.start
-    close = TcpRelay.stop
-
-    def __init__(self, dialler: int, target: int, host: str, target_port: int) -> None:
-        super().__init__(f"{dialler}>{target}", host, target_port)
-        self.dialler = dialler
-        self.target = target
-
-    @property
-    def is_cut(self) -> bool:
-        """Whether the link is blocking all traffic."""
-        return self.forth.weather.cut
-
-    @property
-    def delay_s(self) -> float:
-        """The added delay in each direction, in seconds."""
-        return self.forth.weather.delay_s
-
-    @delay_s.setter
-    def delay_s(self, delay_s: float) -> None:
-        for way in (self.forth, self.back):
-            way.weather = replace(way.weather, delay_s=delay_s)
-
-    def cut(self) -> None:
-        """Stop all traffic."""
-        for way in (self.forth, self.back):
-            way.weather = replace(way.weather, cut=True)
-
-    def mend(self) -> None:
-        """Restore a cut link, closing its old connections."""
-        if self.is_cut:
-            self.drop()
-            for way in (self.forth, self.back):
-                way.weather = replace(way.weather, cut=False)
-
-
 T = TypeVar("T")
 
 CHAIN_ID = 31_337
@@ -298,18 +261,46 @@ CONSENSUS = ConsensusConfig(
     round_timeout_ms=1_000,
     round_timeout_cap_factor=4,
 )
-SETTINGS = ("chain_id", "executor", "consensus")
+LISTENERS = ("host", "rpc_port", "p2p_port")
+SETTINGS = (
+    *("config", "consensus"),
+    *(key.name for key in fields(NetworkSettings) if key.name not in LISTENERS),
+)
+NODE_LISTENERS = {
+    **dict.fromkeys(("rpc.host", "p2p.host", "metrics.host"), HOST),
+    **dict.fromkeys(("rpc.port", "p2p.port", "metrics.port", "public.port"), 0),
+    **dict.fromkeys(("rpc.token", "p2p.address"), ""),
+}
+"""These settings override a network file, so that tests can run in parallel, their
+clients need no token, and no node bypasses the relays.
+"""
+
+
+def _plan(validators: int | None, settings: Mapping[str, Any]) -> NetworkPlan:
+    """Combine the defaults for tests, the network file and the keyword arguments."""
+    overrides = dict(settings, validators=validators, host=HOST, rpc_port=0, p2p_port=0)
+    path = overrides.pop("config", None)
+    consensus = overrides.pop("consensus", CONSENSUS)
+    values, source = read_settings(path and Path(path), overrides)
+    plan = plan_network(
+        GivenSettings(replace(values, mnemonic=values.mnemonic or MNEMONIC), source),
+        NetworkPlan(chain_id=CHAIN_ID, balance_wei=BALANCE_WEI, consensus=consensus),
+    )
+    nodes = {
+        name: {**own, **NODE_LISTENERS} for name, own in plan.node_settings.items()
+    }
+    return replace(plan, node_settings=nodes)
 
 
 class QbftNetwork:
     """A network of real validator processes, as the `qbft_network` fixture provides.
 
-    Methods take a node's index, starting from 0. `nodes` is the list of Validators, and
-    `seed` is the seed of `random`.
+    Methods take a node's index, starting from 0. `nodes` is the list of Validators,
+    with any followers at its end, and `seed` is the seed of `random`.
     """
 
     def __init__(
-        self, directory: Path, validators: int, seed: int | None, settings: Any
+        self, directory: Path, validators: int | None, seed: int | None, settings: Any
     ) -> None:
         unknown = sorted(set(settings) - set(SETTINGS))
         if unknown:
@@ -317,17 +308,14 @@ class QbftNetwork:
                 f"unknown settings {unknown} of a network; known: {', '.join(SETTINGS)}"
             )
         self._directory = directory
-        self._validators = validators
-        self._chain_id = settings.get("chain_id", CHAIN_ID)
-        self._executor = settings.get("executor", "auto")
-        self._consensus = settings.get("consensus", CONSENSUS)
+        self._plan = _plan(validators, settings)
         self.seed = random.randrange(2**32) if seed is None else seed
         self.random = random.Random(self.seed)
         """A seeded random generator for the test's own use. If the test fails, its
         report shows the seed.
         """
         self.nodes: list[Validator] = []
-        self._links: list[Link] = []
+        self._relays = RelayMesh()
         self._background: Background | None = None
         self._signer: AccountSigner | None = None
 
@@ -336,7 +324,7 @@ class QbftNetwork:
     @property
     def title(self) -> str:
         """The network's name in test reports."""
-        return f"network of {self._validators} validators, seed={self.seed}"
+        return f"network of {self._plan.validators} validators, seed={self.seed}"
 
     def start(self) -> None:
         """Create and start the network, and wait until every node responds.
@@ -361,47 +349,18 @@ class QbftNetwork:
         for node in self.nodes:
             node.end()
         if self._background is not None:
-            for link in self._links:
-                self._background.run(link.close())
+            self._background.run(self._relays.close())
             self._background.stop()
-        self.nodes, self._links, self._background = [], [], None
+        self.nodes, self._background = [], None
         self._signer = None
 
     def _start(self, directory: Path) -> None:
-        plan = NetworkPlan(
-            validators=self._validators,
-            chain_id=self._chain_id,
-            rpc_port=0,
-            p2p_port=0,
-            account_keys=tuple(derive_accounts()),
-            balance_wei=BALANCE_WEI,
-            consensus=self._consensus,
-            settings={"executor.kind": self._executor},
-        )
-        places = create_network(directory, plan)
+        places = create_network(directory, self._plan)
         self._background = Background()
-        ports = [int(place.p2p_address.rsplit(":", 1)[1]) for place in places]
-        everyone = range(len(places))
-        self._links = [
-            Link(a, b, HOST, ports[b]) for a in everyone for b in everyone if a != b
-        ]
-        for link in self._links:
-            self._background.run(link.open())
+        self._background.run(self._relays.connect(dict(enumerate(places))))
         for at, place in enumerate(places):
-            peers = [
-                f"0x{places[link.target].address.hex()}@{HOST}:{link.port}"
-                for link in self._links
-                if link.dialler == at
-            ]
-            settings = {
-                "p2p.host": HOST,
-                "p2p.port": ports[at],
-                "p2p.peers": peers,
-                "rpc.host": HOST,
-                "rpc.port": int(place.rpc_url.rsplit(":", 1)[1]),
-                **plan.settings,
-            }
-            (place.directory / "node.toml").write_text(render_toml(settings))
+            peers = self._relays.peers_of(at)
+            change_settings(place.directory / "node.toml", {"p2p.peers": peers})
         self.nodes = [Validator(place) for place in places]
         for node in self.nodes:
             node.start()
@@ -437,14 +396,15 @@ class QbftNetwork:
             self._signer = AccountSigner(accounts)
         signing: Any = self._signer.middleware(self.nodes[node].url)
         client.middleware_onion.inject(signing, layer=0)
-        client.eth.default_account = accounts[0].address
+        if accounts:
+            client.eth.default_account = accounts[0].address
 
     @property
     def accounts(self) -> "list[LocalAccount]":
-        """The dev chain's ten accounts, which start with 10,000 ether each."""
+        """The funded accounts: by default the dev chain's ten, with 10,000 ether."""
         from eth_account import Account
 
-        return [Account.from_key(key.secret) for key in derive_accounts()]
+        return [Account.from_key(key.secret) for key in self._plan.account_keys]
 
     # -- faults
 
@@ -490,23 +450,16 @@ class QbftNetwork:
 
         Unlisted nodes form one more group. The call replaces any earlier partition.
         """
-        side = {node: at for at, group in enumerate(groups) for node in group}
-        for link in self._links:
-            apart = side.get(link.dialler, -1) != side.get(link.target, -1)
-            self._on_loop(link.cut if apart else link.mend)
+        self._on_loop(partial(self._relays.partition, groups))
 
     def delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
         """Set a one-way delay of `seconds` on all links of `nodes` (default: all)."""
-        chosen = set(range(len(self.nodes)) if nodes is None else nodes)
-        for link in self._links:
-            if {link.dialler, link.target} & chosen:
-                link.delay_s = seconds
+        self._on_loop(partial(self._relays.delay, seconds, nodes))
 
     def heal(self) -> None:
         """Remove partitions and delays. Killed and paused nodes stay as they are."""
-        for link in self._links:
-            link.delay_s = 0.0
-            self._on_loop(link.mend)
+        self.delay(0.0)
+        self.partition()
 
     def _on_loop(self, change: Callable[[], None]) -> None:
         async def run() -> None:
@@ -562,7 +515,9 @@ class QbftNetwork:
     def describe(self) -> str:
         """Return the state of every node and link, for the report of a failed test."""
         lines = [node.describe() for node in self.nodes]
-        cut = [f"{link.dialler}->{link.target}" for link in self._links if link.is_cut]
+        cut = [
+            f"{a}->{b}" for (a, b), link in self._relays.links.items() if link.is_cut
+        ]
         if cut:
             lines.append(f"cut links: {' '.join(cut)}")
         return "\n".join(lines)

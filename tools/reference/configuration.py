@@ -1,5 +1,5 @@
-"""Generates the configuration reference: the keys of node.toml and genesis.json, and
-the environment variables.
+"""Generates the configuration reference: the keys of node.toml, the network file and
+genesis.json, and the environment variables.
 """
 
 from collections.abc import Iterator
@@ -7,7 +7,8 @@ from dataclasses import asdict, fields
 
 from chandlery.node import config
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, GenesisAccount
-from tools.reference.markdown import field_table, table, value
+from chandlery.node.networks.settings import NetworkSettings
+from tools.reference.markdown import field_table, table
 from tools.reference.source import details, docstring
 
 
@@ -21,7 +22,12 @@ def blocks() -> Iterator[str]:
         yield f"### `[{section}]`"
         yield docstring(record)
         keys = {field.name: f"{section}.{field.name}" for field in fields(record)}
-        yield field_table(record, types=_restricted_types(section), keys=keys)
+        yield field_table(record, keys=keys)
+    yield "## Network file"
+    yield details(docstring(NetworkSettings))
+    yield field_table(
+        NetworkSettings, types={"alloc": "path", "fund": "table", "nodes": "table"}
+    )
     yield "## genesis.json"
     yield details(docstring(Genesis.to_json))
     yield "### `config.qbft`"
@@ -36,12 +42,3 @@ def blocks() -> Iterator[str]:
         ("Variable", "Description"),
         ((f"`{config.PREFIX}{name}`", text) for name, text in config.VARIABLES.items()),
     )
-
-
-def _restricted_types(section: str) -> dict[str, str]:
-    """Describe the allowed values of each node.toml key in `section` that has a fixed
-    set of choices or a minimum.
-    """
-    types = {key: f"integer, {n:,} or more" for key, n in config.MINIMUMS.items()}
-    types |= {key: ", ".join(map(value, all_)) for key, all_ in config.CHOICES.items()}
-    return {key.removeprefix(f"{section}."): text for key, text in types.items()}

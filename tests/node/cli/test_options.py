@@ -35,11 +35,11 @@ def refused(capsys: pytest.CaptureFixture[str], *words: object) -> str:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("--validators 65", "--validators must be between 1 and 64, not 65"),
-        ("--accounts -1", "--accounts must be"),
-        ("--gas-limit 0", "--gas-limit must be"),
-        ("--round-timeout-ms 0", "--round-timeout-ms must be"),
-        ("--rpc-port 70000", "--rpc-port must be"),
+        ("--validators 65", "--validators: a whole number from 1 to 64"),
+        ("--accounts -1", "--accounts: a whole number"),
+        ("--gas-limit 0", "--gas-limit: a whole number"),
+        ("--round-timeout-ms 0", "--round-timeout-ms: a whole number"),
+        ("--rpc-port 70000", "--rpc-port: a whole number"),
         ("--rpc-port 65533", "between 0 and 65532"),
         ("--rpc-port 8545 --p2p-port 8547", "only 2 apart"),
     ],

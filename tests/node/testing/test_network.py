@@ -6,7 +6,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
-from chandlery.node.testing.network import Link
+from chandlery.node.networks.relays import Link
 from tests.common.test_relay import PATIENCE_S, ask, echo, is_silent
 
 

@@ -1,0 +1,113 @@
+"""Reads a new network's initial state from the files of other tools.
+
+The file may be a genesis of geth, Besu or chandlery, its bare `alloc` object, or a
+state dump of the dev chain or anvil. Only the accounts are used.
+"""
+
+import gzip
+import io
+import re
+import zlib
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.documents import Unreadable, decode_text, parse_json, read_bytes
+from chandlery.node.chain.changes import CHANGES_CONTRACT
+from chandlery.node.chain.contracts import (
+    VALIDATOR_CONTRACT,
+    changes_code,
+    predeploys,
+    validators_code,
+)
+from chandlery.node.chain.genesis import MAX_FILE_BYTES, GenesisAccount, parse_alloc
+from chandlery.node.primitives.types import Address, hex_data
+
+GZIP_MAGIC = b"\x1f\x8b"
+MAX_NONCE = 2**64 - 1
+_HEX_DUMP = re.compile(r'\s*"?0x(1f8b[0-9a-f]*)"?\s*')
+"""The result of `anvil_dumpState`: a gzipped dump in hex."""
+_DELEGATION = re.compile(b"\xef\x01\x00.{20}", re.DOTALL)
+
+
+def read_alloc(path: Path) -> dict[Address, GenesisAccount]:
+    """Return a file's accounts, except for empty ones and the system contracts, whose
+    storage describes the chain that the file came from. Raises Unreadable.
+    """
+    document = parse_json(_unpacked_text(path), str(path))
+    system = {entry.address: entry.code for entry in predeploys()}
+    system |= {VALIDATOR_CONTRACT: validators_code(), CHANGES_CONTRACT: changes_code()}
+    try:
+        table = {at: _normalized(row) for at, row in _accounts_of(document).items()}
+        accounts = parse_alloc(table)
+        for at, account in accounts.items():
+            _validate(f"alloc.{hex_data(at)}", account, system.get(at))
+    except ValueError as error:
+        raise Unreadable(f"{path}: {error}") from None
+    return {
+        at: replace(account, storage={k: v for k, v in account.storage.items() if v})
+        for at, account in accounts.items()
+        if at not in system and not _is_empty(account)
+    }
+
+
+def _unpacked_text(path: Path) -> str:
+    data = read_bytes(path, MAX_FILE_BYTES)
+    in_hex = None
+    if not data.startswith(GZIP_MAGIC):
+        text = decode_text(data, str(path))
+        if not (in_hex := _HEX_DUMP.fullmatch(text)):
+            return text
+    try:
+        packed = bytes.fromhex(in_hex[1]) if in_hex else data
+        with gzip.open(io.BytesIO(packed)) as file:
+            data = file.read(MAX_FILE_BYTES + 1)
+    except (OSError, EOFError, ValueError, zlib.error) as error:
+        raise Unreadable(f"{path} cannot be unpacked: {error}") from None
+    if len(data) > MAX_FILE_BYTES:
+        raise Unreadable(f"{path} unpacks to more than {MAX_FILE_BYTES:,} bytes")
+    return decode_text(data, str(path))
+
+
+def _accounts_of(document: Any) -> dict[str, Any]:
+    # Besu's `operator generate-blockchain-config` reads its genesis from `genesis`.
+    for key in ("genesis", "alloc", "accounts"):
+        if isinstance(document, dict):
+            document = document.get(key, document)
+    if not isinstance(document, dict) or "config" in document:
+        raise ValueError("expected an object `alloc` that maps addresses to accounts")
+    return document
+
+
+def _normalized(account: Any) -> Any:
+    """Drop an account's blank fields, and mark its storage as hex. geth reads slots and
+    their values as hex even without 0x.
+    """
+    if not isinstance(account, dict):
+        return account
+    kept = {key: value for key, value in account.items() if value not in (None, "")}
+    if isinstance(storage := kept.get("storage"), dict):
+        kept["storage"] = {_as_hex(k): _as_hex(v) for k, v in storage.items()}
+    return kept
+
+
+def _as_hex(word: Any) -> Any:
+    if not isinstance(word, str):
+        return word
+    return "0x" + (word.strip().lower().removeprefix("0x") or "0")
+
+
+def _is_empty(account: GenesisAccount) -> bool:
+    """Return whether the EVM treats the account as absent (EIP-161)."""
+    return not (account.balance or account.nonce or account.code)
+
+
+def _validate(key: str, account: GenesisAccount, system_code: bytes | None) -> None:
+    if system_code is not None and account.code not in (b"", system_code):
+        raise ValueError(f"{key}.code: a system contract has this address")
+    if account.nonce > MAX_NONCE:
+        raise ValueError(f"{key}.nonce: expected a number below 2^64")
+    if account.code.startswith(b"\xef") and not _DELEGATION.fullmatch(account.code):
+        raise ValueError(f"{key}.code: code must not start with 0xef (EIP-3541)")
+    if _is_empty(account) and any(account.storage.values()):
+        raise ValueError(f"{key}.storage: the account needs code, a nonce or a balance")

@@ -1,0 +1,251 @@
+"""Applies a user's settings to a new network, or compares them with an existing one."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.documents import read_json
+from chandlery.node.chain.genesis import (
+    MAX_FILE_BYTES,
+    ConsensusConfig,
+    Genesis,
+    GenesisAccount,
+    load_genesis,
+)
+from chandlery.node.chain.hardforks import ForkAt
+from chandlery.node.config import SourcedValues, build_config, load_config
+from chandlery.node.networks.layout import (
+    FOLLOWER,
+    MAX_NODES,
+    MAX_PORT,
+    REMOVED,
+    NetworkError,
+    NetworkPlan,
+    NodePlace,
+    node_number,
+    read_network,
+    whole_one,
+)
+from chandlery.node.networks.mnemonic import derive_accounts
+from chandlery.node.networks.settings import ALL_NODES, GivenSettings, NetworkSettings
+from chandlery.node.primitives.types import hex_data
+from chandlery.node.storage.keystore import node_address
+
+PLAN_OPTIONS = (
+    *("validators", "followers", "chain_id", "accounts"),
+    *("host", "rpc_port", "p2p_port"),
+)
+CONSENSUS_OPTIONS = (
+    *("gas_limit", "round_timeout_ms"),
+    *("zero_base_fee", "allow_unprotected_txs"),
+)
+
+
+def plan_network(settings: GivenSettings, defaults: NetworkPlan) -> NetworkPlan:
+    """Return `defaults` with the given settings applied. Raises NetworkError."""
+    values = settings.values
+    plan = replace(defaults, **_given(values, PLAN_OPTIONS))
+    _check_size(plan, settings)
+    _check_names(settings, plan.names)
+    if values.mnemonic is not None:
+        keys = derive_accounts(values.mnemonic, plan.accounts)
+        plan = replace(plan, account_keys=tuple(keys))
+    return replace(
+        plan,
+        consensus=apply_consensus(values, plan.consensus),
+        alloc=values.alloc or {},
+        balances=values.fund or {},
+        node_settings={
+            name: {key: value for key, (value, _) in _of_node(settings, name).items()}
+            for name in plan.names
+        },
+    )
+
+
+def _given(values: NetworkSettings, names: Sequence[str]) -> dict[str, Any]:
+    return {name: v for name in names if (v := getattr(values, name)) is not None}
+
+
+def apply_consensus(values: NetworkSettings, base: ConsensusConfig) -> ConsensusConfig:
+    """Return `base` with the given consensus settings applied."""
+    changes = _given(values, CONSENSUS_OPTIONS)
+    if values.block_time is not None:
+        ms = round(values.block_time * 1000)
+        changes |= {"min_block_interval_ms": ms, "empty_block_period_ms": ms}
+    if values.hardfork is not None:
+        changes["fork_schedule"] = (ForkAt(0, values.hardfork),)
+    return replace(base, **changes)
+
+
+def _of_node(settings: GivenSettings, name: str) -> SourcedValues:
+    """Return what the settings put into one node's node.toml."""
+    values, source = settings
+    nodes = values.nodes or {}
+    shared = dict(nodes.get(ALL_NODES, {}))
+    if values.executor is not None:
+        shared["executor.kind"] = values.executor, source("executor")
+    if values.no_peer_tls is not None:
+        shared["p2p.tls"] = not values.no_peer_tls, source("no_peer_tls")
+    return shared | nodes.get(name, {})
+
+
+def _check_size(plan: NetworkPlan, settings: GivenSettings) -> None:
+    count, source = len(plan.names), settings.source
+    if count > MAX_NODES:
+        raise NetworkError(
+            f"{source('followers')}: a local network has at most {MAX_NODES} nodes"
+        )
+    last = MAX_PORT - count + 1
+    for key in ("rpc_port", "p2p_port"):
+        if (port := getattr(plan, key)) > last:
+            raise NetworkError(
+                f"{source(key)} must be between 0 and {last}, not {port}"
+            )
+    apart = abs(plan.rpc_port - plan.p2p_port)
+    if plan.rpc_port and plan.p2p_port and apart < count:
+        raise NetworkError(
+            f"{source('rpc_port')} and {source('p2p_port')} are only {apart} apart, "
+            f"but {count} nodes need that many consecutive ports from each"
+        )
+
+
+def _check_names(settings: GivenSettings, names: Sequence[str]) -> None:
+    for name in settings.values.nodes or ():
+        if name not in (ALL_NODES, *names):
+            raise NetworkError(
+                f"{settings.source('nodes')}: the network has no {name}, only "
+                f"{', '.join(names)}"
+            )
+
+
+def check_matches(directory: Path, settings: GivenSettings) -> None:
+    """Raise NetworkError for a setting that contradicts the network in `directory`."""
+    values, source = settings
+    if values == NetworkSettings(fund={}, alloc={}, nodes={}):
+        return
+    places = read_network(directory)
+    genesis = load_genesis(whole_one(places).directory)
+    removed = sorted((directory / REMOVED).glob("node*"))
+    _check_names(settings, [p.name for p in places] + [path.name for path in removed])
+    conflicts = (
+        *_size_conflicts(values, genesis, places, removed),
+        *_chain_conflicts(values, genesis),
+        *_account_conflicts(values, directory),
+        *_state_conflicts(values, genesis),
+        *_listener_conflicts(settings, places),
+    )
+    for key, actual in conflicts:
+        advice = "use a new directory"
+        if key in ("validators", "followers"):
+            advice = (
+                "change the running network with `chandlery network add` or `remove`"
+            )
+        raise NetworkError(
+            f"the network in {directory} was created with another {source(key)} "
+            f"({actual}), which cannot be changed here: leave it out, or {advice}"
+        )
+    for place in places:
+        if not place.fault:
+            _check_node(place, _of_node(settings, place.name))
+
+
+Conflicts = Iterator[tuple[str, object]]
+"""The keys that contradict a network, each with what the network has instead."""
+
+
+def _differences(values: NetworkSettings, actual: Mapping[str, object]) -> Conflicts:
+    for key, value in _given(values, list(actual)).items():
+        if value != actual[key]:
+            yield key, actual[key]
+
+
+def _size_conflicts(
+    values: NetworkSettings,
+    genesis: Genesis,
+    places: Sequence[NodePlace],
+    removed: Sequence[Path],
+) -> Conflicts:
+    """Accept the initial size as well as the current one, so that the command that
+    created a network still starts it after nodes were added or removed.
+    """
+    followers = sum(place.role == FOLLOWER for place in places)
+    if values.validators not in (
+        None,
+        len(genesis.validators),
+        len(places) - followers,
+    ):
+        yield "validators", len(genesis.validators)
+    if values.followers not in (None, followers):
+        # Only the nodes that a network began with have a balance in its genesis.
+        nodes = {*(place.address for place in places), *map(node_address, removed)}
+        initial = (nodes & genesis.alloc.keys()) - set(genesis.validators.addresses)
+        yield from _differences(values, {"followers": len(initial)})
+
+
+def _chain_conflicts(values: NetworkSettings, genesis: Genesis) -> Conflicts:
+    consensus = genesis.consensus
+    actual = {key: getattr(consensus, key) for key in CONSENSUS_OPTIONS}
+    actual |= {"chain_id": genesis.chain_id, "hardfork": consensus.rules.fork.label}
+    yield from _differences(values, actual)
+    if (
+        apply_consensus(NetworkSettings(block_time=values.block_time), consensus)
+        != consensus
+    ):
+        ms = consensus.min_block_interval_ms
+        is_fixed = ms == consensus.empty_block_period_ms
+        yield "block_time", f"{ms / 1000:g} s" if is_fixed else "blocks on demand"
+
+
+def _account_conflicts(values: NetworkSettings, directory: Path) -> Conflicts:
+    if values.accounts is None and values.mnemonic is None:
+        return
+    rows = read_json(directory / "accounts.json", MAX_FILE_BYTES)
+    yield from _differences(values, {"accounts": len(rows)})
+    if values.mnemonic is not None and rows:
+        (first,) = derive_accounts(values.mnemonic, 1)
+        if rows[0]["address"].lower() != hex_data(first.address):
+            yield "mnemonic", f"its first account is {rows[0]['address']}"
+
+
+def _state_conflicts(values: NetworkSettings, genesis: Genesis) -> Conflicts:
+    balances = values.fund or {}
+    for at, wei in balances.items():
+        if (actual := genesis.alloc.get(at, GenesisAccount()).balance) != wei:
+            yield "fund", f"{hex_data(at)} began with {actual} wei"
+    for at, account in (values.alloc or {}).items():
+        expected = replace(account, balance=balances.get(at, account.balance))
+        if genesis.alloc.get(at, GenesisAccount()) != expected:
+            yield "alloc", f"the account {hex_data(at)} differs"
+
+
+def _listener_conflicts(
+    settings: GivenSettings, places: Sequence[NodePlace]
+) -> Conflicts:
+    first = whole_one(places)
+    config = load_config(first.directory, environment={})
+    offset, own = node_number(first.name) - 1, _of_node(settings, first.name)
+    for key, node_key, actual in (
+        ("host", "rpc.host", config.rpc.host),
+        ("rpc_port", "rpc.port", config.rpc.port - offset),
+        ("p2p_port", "p2p.port", config.p2p.port - offset),
+    ):
+        if node_key not in own and getattr(settings.values, key) not in (
+            None,
+            0,
+            actual,
+        ):
+            yield key, actual
+
+
+def _check_node(place: NodePlace, values: SourcedValues) -> None:
+    wanted = build_config(place.directory, values)
+    actual = load_config(place.directory, environment={})
+    for key, (value, source) in values.items():
+        is_free_port = key in ("rpc.port", "p2p.port") and value == 0
+        if not is_free_port and attrgetter(key)(wanted) != attrgetter(key)(actual):
+            raise NetworkError(
+                f"{place.name} was created with another {source}: leave it out, or "
+                f"change {key} in {place.directory / 'node.toml'}"
+            )

@@ -1,0 +1,106 @@
+"""The TCP relays that partition and delay a local network without root privileges.
+
+The pytest fixture and a network's supervisor both use them. Nodes are identified by
+numbers of the caller's choice.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from itertools import permutations
+
+from chandlery.common.ports import LOOPBACK
+from chandlery.common.relay import TcpRelay
+from chandlery.node.networks.layout import NodePlace
+from chandlery.node.transport.settings import parse_peer
+
+
+class Link(TcpRelay):
+    """A TCP relay for the connection that one node opens to another node.
+
+    Each pair of nodes has two relays, because either node can open a connection. While
+    a link is cut, its connections stay open but carry no data. Restoring the link
+    closes those connections, so that the nodes reconnect.
+    """
+
+    open = TcpRelay.start
+    close = TcpRelay.stop
+
+    def __init__(self, dialler: int, target: int, host: str, target_port: int) -> None:
+        super().__init__(f"{dialler}>{target}", host, target_port)
+        self.dialler = dialler
+        self.target = target
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether the link is blocking all traffic."""
+        return self.forth.weather.cut
+
+    @property
+    def delay_s(self) -> float:
+        """The added delay in each direction, in seconds."""
+        return self.forth.weather.delay_s
+
+    @delay_s.setter
+    def delay_s(self, delay_s: float) -> None:
+        for way in (self.forth, self.back):
+            way.weather = replace(way.weather, delay_s=delay_s)
+
+    def cut(self) -> None:
+        """Stop all traffic."""
+        for way in (self.forth, self.back):
+            way.weather = replace(way.weather, cut=True)
+
+    def mend(self) -> None:
+        """Restore a cut link, closing its old connections."""
+        if self.is_cut:
+            self.drop()
+            for way in (self.forth, self.back):
+                way.weather = replace(way.weather, cut=False)
+
+
+class RelayMesh:
+    """A relay for each ordered pair of nodes. Use it on one event loop."""
+
+    def __init__(self) -> None:
+        self.links: dict[tuple[int, int], Link] = {}
+        self._places: Mapping[int, NodePlace] = {}
+
+    async def connect(self, places: Mapping[int, NodePlace]) -> None:
+        """Open the missing relays between these nodes, and close all others."""
+        self._places, pairs = places, list(permutations(places, 2))
+        for pair in self.links.keys() - pairs:
+            await self.links.pop(pair).close()
+        for dialler, target in pairs:
+            if (dialler, target) not in self.links:
+                peer = parse_peer(places[target].line)
+                link = Link(dialler, target, peer.host, peer.port)
+                await link.open()
+                self.links[dialler, target] = link
+
+    async def close(self) -> None:
+        """Close all relays and their connections."""
+        await self.connect({})
+
+    def peers_of(self, node: int) -> list[str]:
+        """Return the peer lines with which a node dials the others through relays."""
+        return [
+            f"0x{self._places[link.target].address.hex()}@{LOOPBACK}:{link.port}"
+            for link in self.links.values()
+            if link.dialler == node
+        ]
+
+    def partition(self, groups: Iterable[Iterable[int]]) -> None:
+        """Cut exactly the links between groups. Unlisted nodes form one more group."""
+        side = {node: at for at, group in enumerate(groups) for node in group}
+        for link in self.links.values():
+            if side.get(link.dialler) == side.get(link.target):
+                link.mend()
+            else:
+                link.cut()
+
+    def delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
+        """Set a one-way delay on all links of `nodes` (default: all)."""
+        chosen = set(self._places if nodes is None else nodes)
+        for pair, link in self.links.items():
+            if chosen.intersection(pair):
+                link.delay_s = seconds

@@ -1,0 +1,231 @@
+"""Reads the settings of a local network from a TOML file, flags or keyword arguments.
+
+    settings = read_settings(Path("network.toml"), {"validators": 7})
+
+`node.networks.planning` applies them to a new network, or compares them with an
+existing one.
+"""
+
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+from chandlery.common.documents import read_toml
+from chandlery.common.settings import OneOf, Within
+from chandlery.node.chain.genesis import GenesisAccount
+from chandlery.node.chain.hardforks import FORKS
+from chandlery.node.config import (
+    ConfigError,
+    ConfigFields,
+    ExecutorKind,
+    Host,
+    Port,
+    Secret,
+    SourcedValues,
+    build_config,
+    flatten_sections,
+)
+from chandlery.node.networks.alloc import read_alloc
+from chandlery.node.networks.layout import DEMO_BALANCE_WEI, MAX_NODES, NODE_NAME
+from chandlery.node.networks.mnemonic import read_mnemonic
+from chandlery.node.primitives.keccak import parse_address
+from chandlery.node.primitives.types import Address, hex_data
+
+ACCOUNTS_MAX = 100_000
+ALL_NODES = "all"
+DECIMALS = {"ether": 18, "eth": 18, "gwei": 9, "wei": 0}
+MAX_PLAIN_DIGITS = 15
+"""An amount with more digits and no unit is probably meant in wei, so it is refused."""
+_AMOUNT = re.compile(r"([0-9]{1,78})(?:\.([0-9]{1,78}))? *(ether|eth|gwei|wei)?")
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkSettings:
+    """The settings of a local network. A setting that was not given is None.
+
+    `chandlery network up --config FILE`, `chandlery init --config FILE` and the pytest
+    mark `qbft(config=FILE)` read these keys from a TOML file. All keys are optional.
+    Each key except `nodes` is also a flag, which overrides the file and whose help
+    gives the default. The pytest fixture always uses free loopback ports.
+    """
+
+    validators: Annotated[int, Within(1, MAX_NODES)] | None = None
+    """Number of validators."""
+    followers: Annotated[int, Within(0, MAX_NODES - 1)] | None = None
+    """Number of nodes that do not vote. They are numbered after the validators."""
+    chain_id: Annotated[int, Within(1, 2**53 - 1)] | None = None
+    """The EIP-155 chain id."""
+    host: Host | None = None
+    """The address on which the nodes listen."""
+    rpc_port: Port | None = None
+    """The JSON-RPC port of node1; 0 selects free ports."""
+    p2p_port: Port | None = None
+    """The peer port of node1; 0 selects free ports."""
+    accounts: Annotated[int, Within(0, ACCOUNTS_MAX)] | None = None
+    """Number of funded accounts in `accounts.json`."""
+    mnemonic: Secret | None = field(default=None, repr=False)
+    """The BIP-39 mnemonic from which those accounts are derived."""
+    fund: Mapping[Address, int] | None = None
+    """Initial balances by address, which override those of `alloc`. A number is in
+    ether. A string may have a unit, as in `"5 gwei"`, and a hex string is in wei.
+    """
+    alloc: Mapping[Address, GenesisAccount] | None = None
+    """A geth or Besu genesis, or a dev chain's state dump, relative to this file. Its
+    accounts become the initial state. Its chain id, validators and system contracts are
+    not used.
+    """
+    block_time: Annotated[float, Within(0.2, 3_600)] | None = None
+    """Seconds from one block to the proposal of the next, with or without transactions.
+    """
+    hardfork: Annotated[str, OneOf(*FORKS)] | None = None
+    """The EVM rules from block 0."""
+    gas_limit: Annotated[int, Within(21_000, 2**63 - 1)] | None = None
+    """The block gas limit."""
+    round_timeout_ms: Annotated[int, Within(1, 24 * 3_600_000)] | None = None
+    """The timeout of the first consensus round."""
+    zero_base_fee: bool | None = None
+    """Whether transactions are free."""
+    allow_unprotected_txs: bool | None = None
+    """Whether legacy transactions without a chain id are accepted."""
+    executor: ExecutorKind | None = None
+    """The nodes' EVM implementation."""
+    no_peer_tls: bool | None = None
+    """Whether TLS between peers is disabled."""
+    nodes: Mapping[str, SourcedValues] | None = None
+    """Sections of node.toml for one node, such as `[nodes.node2.storage]`, or for every
+    node, such as `[nodes.all.rpc]`.
+    """
+
+
+class GivenSettings(NamedTuple):
+    """A network's settings, and the flag or key that gave each of them."""
+
+    values: NetworkSettings
+    source: Callable[[str], str]
+
+
+def read_settings(
+    path: Path | None, overrides: Mapping[str, Any], spell: Callable[[str], str] = str
+) -> GivenSettings:
+    """Read the network file at `path`, if any, and apply the overrides that are not
+    None. `spell` returns the name of an override for messages, such as its flag.
+
+    Raises ConfigError, CommandError or Unreadable.
+    """
+    stored = {} if path is None else read_toml(path)
+    given = {key: value for key, value in overrides.items() if value is not None}
+
+    def source(key: str) -> str:
+        return f"{key} in {path}" if key in stored and key not in given else spell(key)
+
+    table = stored | given
+    for key in ("hardfork", "executor"):
+        if isinstance(table.get(key), str):
+            table[key] = table[key].strip().lower()
+    sources = {key: source(key) for key in table}
+    raw = ConfigFields(table, str(path or "settings"), sources).record(NetworkSettings)
+    folder = Path() if path is None or "alloc" in given else path.parent
+    values = replace(
+        raw,
+        mnemonic=_mnemonic(raw.mnemonic, source("mnemonic")),
+        fund=read_balances(stored.get("fund", ()), f"fund in {path}")
+        | read_balances(given.get("fund", ()), spell("fund")),
+        alloc=_alloc(table.get("alloc"), folder, source("alloc")),
+        nodes=_nodes(table.get("nodes", {}), source("nodes")),
+    )
+    return GivenSettings(values, source)
+
+
+def _mnemonic(text: str | None, source: str) -> str | None:
+    if text is None:
+        return None
+    from eth_account.hdaccount import seed_from_mnemonic  # This import is slow.
+    from eth_utils.exceptions import ValidationError
+
+    words = read_mnemonic(text.lower(), source) or ""
+    try:
+        seed_from_mnemonic(words, "")
+    except ValidationError:
+        raise ConfigError(
+            f"{source}: not a BIP-39 mnemonic; check the number and order of the words"
+        ) from None
+    return words
+
+
+def _alloc(name: object, folder: Path, source: str) -> dict[Address, GenesisAccount]:
+    if name is None:
+        return {}
+    if not isinstance(name, str | os.PathLike):
+        raise ConfigError(f"{source}: the path of a JSON file is needed")
+    try:
+        return read_alloc(folder / os.path.expanduser(name))
+    except ValueError as error:
+        raise ConfigError(f"{source}: {error}") from None
+
+
+def read_balances(entries: object, source: str) -> dict[Address, int]:
+    """Return balances in wei, given a table of amounts by address or a list of
+    `ADDRESS[=AMOUNT]`. Raises ConfigError.
+    """
+    balances: dict[Address, int] = {}
+    for number, (text, amount) in enumerate(_pairs(entries, source), 1):
+        # Text that is much longer than an address may be a private key.
+        key = text if len(text) <= 50 else f"entry {number}"
+        try:
+            address, wei = parse_address(text), _wei(amount)
+        except ValueError as error:
+            raise ConfigError(f"{source}: {key}: {error}") from None
+        if balances.setdefault(address, wei) != wei:
+            raise ConfigError(f"{source}: {hex_data(address)} is listed twice")
+    return balances
+
+
+def _pairs(entries: object, source: str) -> Iterable[tuple[str, object]]:
+    if isinstance(entries, Mapping):
+        return [(str(key), amount) for key, amount in entries.items()]
+    if isinstance(entries, list | tuple) and all(isinstance(e, str) for e in entries):
+        parts = [entry.partition("=") for entry in entries]
+        default = hex(DEMO_BALANCE_WEI)
+        return [(key, amount if sign else default) for key, sign, amount in parts]
+    raise ConfigError(f"{source}: a table of amounts by address is needed")
+
+
+def _wei(amount: object) -> int:
+    text = f"{Decimal(repr(amount)):f}" if isinstance(amount, float) else str(amount)
+    text = " ".join(text.lower().replace("_", "").split())
+    if re.fullmatch("0x[0-9a-f]{1,64}", text):
+        return int(text, 16)
+    if not (match := _AMOUNT.fullmatch(text)):
+        raise ValueError('an amount is needed, such as 1.5 (ether) or "100 wei"')
+    whole, fraction, unit = match[1], (match[2] or "").rstrip("0"), match[3]
+    if unit is None and len(whole) > MAX_PLAIN_DIGITS:
+        raise ValueError(
+            'a number is in ether; for wei, write a string such as "1 wei"'
+        )
+    decimals = DECIMALS[unit or "ether"]
+    wei = int(whole + fraction.ljust(decimals, "0"))
+    if len(fraction) > decimals or wei >= 2**256:
+        raise ValueError("the amount must be a whole number of wei below 2^256")
+    return wei
+
+
+def _nodes(tables: object, source: str) -> dict[str, SourcedValues]:
+    if not isinstance(tables, dict):
+        raise ConfigError(f"{source}: tables such as [nodes.node2.rpc] are needed")
+    nodes = {}
+    for name, table in tables.items():
+        where = f"{source}: {name[:40]}"
+        if not (
+            isinstance(table, dict) and (name == ALL_NODES or NODE_NAME.match(name))
+        ):
+            raise ConfigError(f"{where}: write [nodes.all.rpc] or [nodes.node2.rpc]")
+        nodes[name] = flatten_sections(table, where)
+        for key in nodes[name].keys() & {"p2p.peers", "p2p.routes", "p2p.tls"}:
+            raise ConfigError(f"{where}: {key} is set by the network for all its nodes")
+    for values in nodes.values():
+        build_config(Path(), nodes.get(ALL_NODES, {}) | values)
+    return nodes
