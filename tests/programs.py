@@ -49,6 +49,11 @@ NPM = {
         "@nomicfoundation/hardhat-ignition-ethers@0.15.17",
         "@nomicfoundation/ignition-core@0.15.15",
     ),
+    "contracts": (
+        *("@uniswap/v2-core@1.0.1", "@uniswap/v2-periphery@1.1.0-beta.0"),
+        *("@uniswap/v3-periphery@1.4.4", "@safe-global/safe-contracts@1.4.1"),
+        *("@openzeppelin/contracts@5.4.0", "solc@0.8.39"),
+    ),
     "hardhat3": (
         *("ethers@6.17.0", "hardhat@3.18.0"),
         "@nomicfoundation/hardhat-ethers@4.2.0",

@@ -15,11 +15,12 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from chandlery.common.documents import Unreadable, parse_json, read_bytes, read_json
+from chandlery.node.devchain.sources.files import is_newer
 from chandlery.node.devchain.sources.interfaces import Interface
 from chandlery.node.devchain.sources.source_map import (
     CHOICE,
@@ -203,6 +204,8 @@ class MappedCode(NamedTuple):
 
     hex: str
     positions: str
+    libraries: tuple[tuple[str, str], ...] = ()
+    """Each link placeholder, with the full name of its library."""
 
 
 class _Source:
@@ -299,10 +302,22 @@ class SourceFiles:
             self._found[number] = known
         return self._found[number]
 
-    def changed(self) -> list[str]:
-        """Return the paths of the sources that changed after they were compiled."""
-        known = [path for path in self._paths.values() if find_source(path, self._near)]
-        return [path for path in known if self._from_disk(path) is None]
+    def has_hashes(self) -> bool:
+        """Return whether the compiler's output records the content of its sources."""
+        return bool(self._given or self._hashes)
+
+    def changed(self, paths: Iterable[str] = ()) -> list[str]:
+        """Return those of `paths` (by default, all) that changed after compilation."""
+        paths = paths or {*self._paths.values(), *self._hashes}
+        return sorted(filter(self._has_changed, paths))
+
+    def _has_changed(self, path: str) -> bool:
+        source = find_source(path, self._near)
+        if source is None:
+            return False
+        if path in self._hashes or "content" in self._given.get(path, {}):
+            return self._from_disk(path) is None
+        return is_newer(source, self._near)
 
     def _content(self, path: str) -> bytes | None:
         given = self._given.get(path, {}).get("content")
@@ -747,11 +762,14 @@ def solidity_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled
     """
     if "output" in document or "input" in document:
         return _build_info(document, near)
-    if "sourceList" not in document:
+    entries = document["contracts"]
+    if "sourceList" not in document and not any(".sol:" in name for name in entries):
         return _standard(document, {}, near)
-    files = SourceFiles(dict(enumerate(document["sourceList"])), near)
+    # Output without source maps has no list of its sources.
+    paths = document.get("sourceList") or {at.rpartition(":")[0] for at in entries}
+    files = SourceFiles(dict(enumerate(paths)), near, hashes=_hashes(entries.values()))
     contracts = []
-    for full_name, entry in document["contracts"].items():
+    for full_name, entry in entries.items():
         path, _, name = full_name.rpartition(":")
         creation = MappedCode(entry.get("bin", ""), entry.get("srcmap", ""))
         runtime = MappedCode(
@@ -760,6 +778,33 @@ def solidity_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled
         abi = abi_of(entry)
         contracts.append(compiled(path, name, abi, files, creation, runtime))
     return contracts
+
+
+def _metadata(entry: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a contract's metadata, which solc itself writes as a JSON string."""
+    found = entry.get("metadata")
+    if isinstance(found, str) and found.startswith("{"):
+        found = parse_json(found, "a contract's metadata", MAX_DEPTH)
+    return found if isinstance(found, dict) else {}
+
+
+def _hashes(entries: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the hashes that the contracts' metadata records, by source path."""
+    sources = (_metadata(entry).get("sources", {}) for entry in entries)
+    return {path: digest for each in sources for path, digest in each.items()}
+
+
+def _imported_by(path: str, sources: Mapping[str, Any]) -> set[str]:
+    """Return a file and all that it imports, or all files without syntax trees."""
+    found, waiting = set(), [path]
+    while waiting:
+        if (name := waiting.pop()) in found:
+            continue
+        found.add(name)
+        if not (nodes := sources.get(name, {}).get("ast", {}).get("nodes")):
+            return set(sources)
+        waiting += (node["absolutePath"] for node in nodes if "absolutePath" in node)
+    return found
 
 
 def _build_info(document: Mapping[str, Any], near: Path) -> list[Compiled]:
@@ -796,17 +841,20 @@ def _standard(
 
     sources = output.get("sources", {})
     paths = {entry["id"]: shown(path) for path, entry in sources.items()}
-    files = SourceFiles(
-        paths, near, {shown(path): entry for path, entry in given.items()}
-    )
+    texts = {shown(path): entry for path, entry in given.items()}
+    every = (at for entries in output["contracts"].values() for at in entries.values())
+    files = SourceFiles(paths, near, texts, None if given else _hashes(every))
     contracts = []
     for path, entries in output["contracts"].items():
+        # An incremental build keeps an artifact whose own sources are unchanged.
+        changed = partial(files.changed, [*map(shown, _imported_by(path, sources))])
         for name, entry in entries.items():
             evm = entry.get("evm", {})
             codes = (
                 code_of(evm.get(kind)) for kind in ("bytecode", "deployedBytecode")
             )
-            contracts.append(compiled(shown(path), name, abi_of(entry), files, *codes))
+            made = compiled(shown(path), name, abi_of(entry), files, *codes)
+            contracts.append(replace(made, changed=changed))
     return contracts
 
 
@@ -826,11 +874,20 @@ def code_of(entry: object) -> MappedCode:
     if not isinstance(entry, dict):
         return MappedCode("", "")
     source_map = entry.get("sourceMap")
-    return MappedCode(
-        entry.get("object") or entry.get("bytecode") or "",
-        # Ignore Vyper's source map, which is an object instead of a string.
-        source_map if isinstance(source_map, str) else "",
-    )
+    code = entry.get("object") or entry.get("bytecode") or ""
+    # Ignore Vyper's source map, which is an object instead of a string.
+    positions = source_map if isinstance(source_map, str) else ""
+    return MappedCode(code, positions, tuple(_libraries(code, entry)))
+
+
+def _libraries(code: str, entry: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield each placeholder that `linkReferences` lists, with its library's name."""
+    references = entry.get("linkReferences")
+    for path, names in references.items() if isinstance(references, dict) else ():
+        for name, places in names.items():
+            for place in places[:1]:
+                placeholder = code.removeprefix("0x")[2 * place["start"] :][:40]
+                yield placeholder, f"{path.removeprefix(HARDHAT_PROJECT)}:{name}"
 
 
 def compiled(
@@ -854,7 +911,18 @@ def compiled(
         return replace(_source_map(known, runtime, files), creation=made)
 
     made, ran = (code.hex.removeprefix("0x") for code in (creation, runtime))
-    return Compiled(path, name, abi, made, ran, draw, len(files), files.changed)
+    return Compiled(
+        path,
+        name,
+        abi,
+        made,
+        ran,
+        draw,
+        len(files),
+        files.changed,
+        files.has_hashes,
+        libraries=dict(creation.libraries),
+    )
 
 
 def _without_placeholders(code: str) -> str:
@@ -961,7 +1029,7 @@ def artifact_contract(document: Mapping[str, Any], near: Path) -> Compiled:
             near,
             compiled(path, name, abi_of(document), SourceFiles({}, near), *codes),
         )
-    hashes = metadata.get("sources", {})
+    hashes = _hashes([document])
     numbers = _numbers(document.get("id", 0), path, hashes, near)
     files = SourceFiles(numbers, near, hashes=hashes)
     return compiled(path, name, abi_of(document), files, *codes)
@@ -974,7 +1042,8 @@ def _artifact_code(document: Mapping[str, Any], keys: Sequence[str]) -> MappedCo
     for table in (document, document.get("evm") or {}):
         for key in keys:
             if (code := code_of(table.get(key))).hex:
-                return code
+                listed = code.libraries or tuple(_libraries(code.hex, document))
+                return code._replace(libraries=listed)
     return MappedCode("", "")
 
 
@@ -1001,7 +1070,11 @@ def _hardhats(document: Mapping[str, Any], near: Path, made: Compiled) -> Compil
         return made
 
     return replace(
-        made, draw=lambda: whole().map, files=0, changed=lambda: whole().changed()
+        made,
+        draw=lambda: whole().map,
+        files=0,
+        changed=lambda: whole().changed(),
+        has_hashes=lambda: whole().has_hashes(),
     )
 
 
@@ -1012,7 +1085,7 @@ def _builds_of(document: Mapping[str, Any], near: Path) -> Iterator[Path]:
     adjacent .dbg.json file.
     """
     if "buildInfoId" in document:
-        for folder in near.absolute().parents[:MAX_PARENTS]:
+        for folder in near.absolute().parents:
             yield folder / BUILD_INFO / f"{document['buildInfoId']}.output.json"
     beside = near.with_name(f"{near.stem}.dbg.json")
     if beside.exists():

@@ -12,6 +12,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from chandlery.node.devchain.sources.files import PACKAGES
+
 REVERT_SEARCH_STEPS = 16
 """Number of executed instructions before a revert to search for the failed check.
 
@@ -180,11 +182,14 @@ def _shown(file: SourceFile, line: int, kind: str = "") -> str:
 def find_source(name: str, near: Path) -> Path | None:
     """Find the source file with the relative path `name`, or return None.
 
-    The search covers the working directory and the parent folders of `near`, which is
-    the compiler's output file.
+    The search covers the parent folders of `near`, which is the compiler's output file,
+    the working directory, and their npm packages. The sources of a package's output are
+    searched only among the packages.
     """
-    for folder in (Path(), *near.absolute().parents[:MAX_PARENTS]):
-        if (folder / name).is_file():
+    folders = [*near.absolute().parents[:MAX_PARENTS], Path()]
+    for folder in (*folders, *(at / PACKAGES for at in folders)):
+        is_eligible = PACKAGES in folder.parts or PACKAGES not in near.parts
+        if is_eligible and (folder / name).is_file():
             return folder / name
     return None
 
@@ -217,6 +222,14 @@ class Compiled:
 
     changed: Callable[[], list[str]] = field(default=list, repr=False, compare=False)
     """Returns the source files that changed after they were compiled."""
+    has_hashes: Callable[[], bool] = field(default=bool, repr=False, compare=False)
+    """Returns whether `changed` compares the sources' content, not just their age."""
+    artifact: Path | None = field(default=None, compare=False)
+    """The file that the contract was read from; None if it was compiled on demand."""
+    siblings: "Sequence[Compiled]" = field(default=(), repr=False, compare=False)
+    """All contracts in the same compiler output."""
+    libraries: Mapping[str, str] = field(default_factory=dict, compare=False)
+    """Maps link placeholders to the libraries' full names, if the output has them."""
 
     @classmethod
     def of(cls, known: SourceMap) -> "Compiled":
@@ -243,7 +256,8 @@ class Compiled:
 
     def runs(self, code: bytes) -> bool:
         """Return whether `code` is the deployed code of this contract."""
-        return code.startswith(self._beginnings[0]) and self.map.is_of(code)
+        is_likely = bool(self.runtime) and code.startswith(self._beginnings[0])
+        return is_likely and self.map.is_of(code)
 
     def is_made_by(self, code: bytes) -> bool:
         """Return whether `code` is this contract's creation code plus any arguments."""

@@ -9,7 +9,6 @@ semantics/analysis/imports.py.
 import hashlib
 import importlib.metadata
 import importlib.util
-import json
 import os
 import re
 import shutil
@@ -17,6 +16,7 @@ import subprocess
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,7 @@ from chandlery.common.documents import (
     read_text,
 )
 from chandlery.common.installed import how_to_get
+from chandlery.node.devchain.sources.files import is_newer, save_cached
 from chandlery.node.devchain.sources.solidity import instructions_of
 from chandlery.node.devchain.sources.source_map import (
     CHOICE,
@@ -68,8 +69,18 @@ def vyper_contracts(document: Mapping[str, Any], near: Path) -> list[Compiled]:
             continue
         known = _source_map(name, entry, modules)
         made = Compiled.of(known)
-        found.append(replace(made, creation=entry["bytecode"].removeprefix("0x")))
+        creation = entry["bytecode"].removeprefix("0x")
+        changed = partial(_changed, name, near)
+        found.append(replace(made, creation=creation, changed=changed))
     return found
+
+
+def _changed(name: str, output: Path) -> list[str]:
+    """Return the contract's source files that are newer than the compiler's output."""
+    own = (
+        at for at in modules_of({name: {}}, output) if "site-packages" not in at.parts
+    )
+    return [_relative(path) for path in own if is_newer(path, output)]
 
 
 def modules_of(document: Mapping[str, Any], near: Path) -> list[Path]:
@@ -268,6 +279,10 @@ MAX_DEPTH = 500
 MAX_BYTES = 64 * 1024 * 1024
 
 
+_LOADED: dict[tuple[Path, str], tuple[dict[str, str], list[Compiled]]] = {}
+"""The digests of the inputs and the contracts of each source that this process used."""
+
+
 def compile_vyper(source: Path, root: Path, modules: Iterable[Path]) -> list[Compiled]:
     """Compile the file `source` in the project `root`, or load its cached output.
 
@@ -277,15 +292,23 @@ def compile_vyper(source: Path, root: Path, modules: Iterable[Path]) -> list[Com
     name = os.path.relpath(source, root)
     near = root.absolute() / "compiled.json"
     read = {str(path.absolute()) for path in (source, *modules)}
-    kept = _file_of(source)
-    document = _kept(kept, read)
-    if document is None:
-        document = _compiled(name, root)
-        files = _digests(read | {str(path) for path in modules_of(document, near)})
-        _keep(kept, {"compiler": _version(), "files": files, "told": document})
+    files, contracts = _LOADED.get((near, name), ({}, []))
+    if read <= files.keys() and files == _digests(files):
+        return contracts
+    cached = _kept(_file_of(source), read)
+    document = cached or _compiled(name, root)
+    files = _digests(read | {str(path) for path in modules_of(document, near)})
+    if cached is None:
+        entry = {"compiler": _version(), "files": files, "told": document}
+        save_cached(_file_of(source), entry)
     if source.suffix == ".vyi":
-        return [interface_only(name, tuple(document[name]["abi"]))]
-    return vyper_contracts(document, near)
+        contracts = [interface_only(name, tuple(document[name]["abi"]))]
+    else:
+        contracts = [
+            replace(at, changed=list) for at in vyper_contracts(document, near)
+        ]
+    _LOADED[near, name] = files, contracts
+    return contracts
 
 
 def interface_only(path: str, abi: tuple[Mapping[str, Any], ...]) -> Compiled:
@@ -353,14 +376,3 @@ def _kept(path: Path, read: set[str]) -> dict[str, Any] | None:
     except (Unreadable, LookupError, TypeError, AttributeError):
         pass
     return None
-
-
-def _keep(path: Path, content: Mapping[str, Any]) -> None:
-    """Write a cache entry atomically, or skip it if the folder is not writable."""
-    try:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        beside = path.with_name(f"{path.name}.{os.getpid()}")
-        beside.write_text(json.dumps(content))
-        beside.replace(path)
-    except OSError:
-        return

@@ -29,6 +29,9 @@ ENTRY = BUILD["output"]["contracts"][BOX]["Box"]
 CODES = {name: ENTRY["evm"][name] for name in ("bytecode", "deployedBytecode")}
 
 
+pytestmark = pytest.mark.usefixtures("no_compilers")
+
+
 def write(path: Path, content: Any) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(content))
@@ -118,7 +121,7 @@ def test_an_artifact_older_than_its_source_is_refused(project: Path) -> None:
 
 
 def test_a_source_without_an_artifact_is_told_with_the_command(project: Path) -> None:
-    (project / "src/Lid.sol").touch()
+    (project / "src/Lid.sol").write_text("contract Lid {}")
     with pytest.raises(SourcesError, match=r"Lid\.sol is not compiled yet: run `"):
         Project(project).find("Lid")
 
@@ -156,7 +159,7 @@ def test_a_source_without_a_project_is_told_with_a_command_that_works(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "my shop").mkdir()
-    (tmp_path / "my shop" / "Lid.sol").touch()
+    (tmp_path / "my shop" / "Lid.sol").write_text("contract Lid {}")
     with pytest.raises(SourcesError, match=r"srcmap-runtime 'my shop/Lid.sol' > Lid.j"):
         Project(tmp_path).find("Lid")
 

@@ -1,0 +1,155 @@
+"""Builds a Solidity project with its own tool, forge or Hardhat.
+
+Both tools cache by content, so a build compiles only what has changed.
+"""
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.documents import Unreadable, cache_folder, read_json, read_toml
+from chandlery.node.devchain.sources.files import installed, is_newer, save_cached
+from chandlery.node.devchain.sources.source_map import SourcesError
+
+FOUNDRY_CONFIG = "foundry.toml"
+REMAPPINGS = "remappings.txt"
+HARDHAT_CONFIGS = tuple(
+    f"hardhat.config.{suffix}" for suffix in ("ts", "js", "cjs", "mjs", "cts", "mts")
+)
+TIMEOUT_S = 1_800
+"""A large project can take many minutes to compile with `via_ir`."""
+
+
+@dataclass(frozen=True)
+class BuildTool:
+    """A build tool that a project is configured for."""
+
+    root: Path
+    title: str
+    """The command as a user would type it."""
+    program: str | None
+    """The path of the program, or None if it is not installed."""
+    configuration: Sequence[Path]
+    output: Path
+
+    def build(self) -> None:
+        """Compile the project. Raises SourcesError with the tool's output."""
+        sys.stderr.write(f"running `{self.title}` in {self.root}\n")
+        _, errors = run_compiler([str(self.program), self.title.split()[-1]], self.root)
+        # forge's npm wrapper exits with 0 even if the build has failed.
+        if any(line.startswith("Error:") for line in errors.splitlines()):
+            raise SourcesError(f"`{self.title}` failed:\n{errors.strip()}")
+        save_cached(self._record, self._settings())
+
+    def is_reconfigured(self, artifact: Path) -> bool:
+        """Return whether the settings may have changed since `artifact` was built."""
+        try:
+            return bool(read_json(self._record) != self._settings())
+        except Unreadable:  # Only the user has built this project so far.
+            return any(is_newer(file, artifact) for file in self.configuration)
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other processes, such as pytest-xdist workers, from building."""
+        with self.configuration[0].open("rb") as file:
+            # NFS cannot lock a file that is open only for reading.
+            with contextlib.suppress(OSError):
+                fcntl.flock(file, fcntl.LOCK_EX)
+            yield
+
+    @property
+    def _record(self) -> Path:
+        name = hashlib.sha256(bytes(self.output.absolute())).hexdigest()[:32]
+        return cache_folder("builds") / f"{name}.json"
+
+    def _settings(self) -> dict[str, str]:
+        content = b"\0".join(file.read_bytes() for file in self.configuration)
+        return {"files": hashlib.sha256(content).hexdigest(), "profile": _profile()}
+
+
+def build_tools(root: Path) -> list[BuildTool]:
+    """Return the project's installed build tool, or else all that it is set up for."""
+    tools = []
+    if (root / FOUNDRY_CONFIG).is_file():
+        files = _existing(root, (FOUNDRY_CONFIG, REMAPPINGS))
+        forge = find_program(root, "forge") or shutil.which(
+            Path.home() / ".foundry/bin/forge"
+        )
+        output = root / str(foundry_settings(root).get("out", "out"))
+        tools.append(BuildTool(root, "forge build", forge, files, output))
+    if files := _existing(root, HARDHAT_CONFIGS):
+        hardhat, output = find_program(root, "hardhat"), root / "artifacts"
+        tools.append(BuildTool(root, "npx hardhat compile", hardhat, files, output))
+    return [tool for tool in tools if tool.program][:1] or tools
+
+
+def _existing(root: Path, names: Sequence[str]) -> list[Path]:
+    return [root / name for name in names if (root / name).is_file()]
+
+
+def find_program(root: Path, name: str) -> str | None:
+    """Find a program in the project's npm packages, on PATH or beside Python."""
+    folders = [
+        *installed(root, ".bin"),
+        *os.get_exec_path(),
+        Path(sys.executable).parent,
+    ]
+    found = shutil.which(name, path=os.pathsep.join(map(str, folders)))
+    return found and os.path.abspath(found)
+
+
+def _profile() -> str:
+    return os.environ.get("FOUNDRY_PROFILE", "default")
+
+
+def foundry_settings(root: Path) -> dict[str, Any]:
+    """Return the active profile in foundry.toml, if any. Raises SourcesError."""
+    file = root / FOUNDRY_CONFIG
+    if not file.is_file():
+        return {}
+    try:
+        profiles = read_toml(file).get("profile", {})
+        settings = {**profiles.get("default", {}), **profiles.get(_profile(), {})}
+    except (Unreadable, ValueError, TypeError, AttributeError) as error:
+        raise SourcesError(f"{file} cannot be read: {error}") from None
+    return {name.replace("-", "_"): value for name, value in settings.items()}
+
+
+def run_compiler(
+    command: Sequence[str], root: Path, given: str = ""
+) -> tuple[str, str]:
+    """Run a program with the input `given`, and return its stdout and stderr.
+
+    Raises SourcesError, with both outputs, if the program fails.
+    """
+    title = f"`{' '.join(command)}`"
+    # Use files, because Node.js programs can exit before they have flushed a pipe.
+    with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as stdout:
+        stdin.write(given.encode())
+        stdin.seek(0)
+        try:
+            ended = subprocess.run(
+                command,
+                cwd=root,
+                stdin=stdin,
+                stdout=stdout,
+                stderr=subprocess.PIPE,
+                timeout=TIMEOUT_S,
+            )
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise SourcesError(f"{title} failed: {error}") from None
+        stdout.seek(0)
+        output = stdout.read().decode(errors="replace")
+    errors = ended.stderr.decode(errors="replace")
+    if ended.returncode:
+        raise SourcesError(f"{title} failed:\n{output}{errors}".strip())
+    return output, errors

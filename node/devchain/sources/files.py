@@ -1,0 +1,123 @@
+"""Lists a project's files, and detects changes to them."""
+
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, TypeAlias
+
+PACKAGES = "node_modules"
+IGNORED_FOLDERS = frozenset({PACKAGES, "site-packages", "__pycache__", "venv"})
+"""Directories that are not searched for contracts, in addition to hidden ones."""
+MAX_FILES = 100_000
+KINDS = (".vy", ".vyi", ".sol", ".json")
+CLOCK_TICK_NS = 20_000_000
+"""Two writes within one tick of the kernel's clock can get the same timestamp."""
+
+Revision: TypeAlias = tuple[int, ...]
+
+
+def revision_of(path: Path | str) -> Revision:
+    """Return a cache key that changes whenever a file or a folder's listing does."""
+    try:
+        status = os.stat(path)
+    except OSError:  # A broken symlink, or a build has just removed the file.
+        return ()
+    if abs((now := time.time_ns()) - status.st_ctime_ns) < CLOCK_TICK_NS:
+        return (now,)
+    return status.st_ctime_ns, status.st_mtime_ns, status.st_size
+
+
+class FileIndex:
+    """The source and JSON files below a folder, in sorted order."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._folders: dict[str, Revision] = {}
+        self._files: dict[str, list[Path]] = {}
+
+    def __getitem__(self, suffix: str) -> list[Path]:
+        """Return the files with a suffix, as of the latest `refresh`."""
+        return self._files.get(suffix, [])
+
+    def refresh(self) -> "FileIndex":
+        """List the files again if any was added or removed. Return the index."""
+        known = self._folders.items()
+        if known and all(revision_of(folder) == then for folder, then in known):
+            return self
+        revisions, count = {}, 0
+        files: dict[str, list[Path]] = {kind: [] for kind in KINDS}
+        for folder, folders, names in os.walk(self._root):
+            revisions[folder] = revision_of(folder)
+            folders[:] = sorted(
+                at for at in folders if at[0] != "." and at not in IGNORED_FOLDERS
+            )
+            count += len(names)
+            if count > MAX_FILES:
+                break
+            for name in sorted(names):
+                if name.endswith(KINDS):
+                    files[name[name.rindex(".") :]].append(Path(folder, name))
+        self._files, self._folders = files, revisions
+        return self
+
+
+def installed(root: Path, name: str) -> Iterator[Path]:
+    """Yield the paths of `name` in the npm packages of `root` and of its parents."""
+    for folder in (root.absolute(), *root.absolute().parents):
+        if (path := folder / PACKAGES / name).exists():
+            yield path
+
+
+def package_of(file: Path) -> Path | None:
+    """Return the folder of the npm package that contains `file`, if there is one."""
+    for folder in file.parents:
+        above = folder.parent
+        if (above.parent if above.name.startswith("@") else above).name == PACKAGES:
+            return folder
+    return None
+
+
+def is_newer(source: Path, output: Path) -> bool:
+    """Return whether `source` was edited after `output` was written.
+
+    npm and Git write files in no particular order. So a package's output is always
+    current, and for committed files the order of the commits decides.
+    """
+    if PACKAGES in (*source.parts, *output.parts) or not output.exists():
+        return False
+    if source.stat().st_mtime_ns <= output.stat().st_mtime_ns:
+        return False
+    revisions = revision_of(source) + revision_of(output)
+    return not _is_committed_with(source.absolute(), output.absolute(), revisions)
+
+
+@lru_cache(1_000)
+def _is_committed_with(source: Path, output: Path, _revisions: Revision) -> bool:
+    """Return whether both files are as they were in the last commit of `output`."""
+
+    def git(*words: str | Path) -> "subprocess.CompletedProcess[str]":
+        command = ["git", "-C", output.parent, *words]
+        return subprocess.run(list(map(str, command)), capture_output=True, text=True)
+
+    if not shutil.which("git") or git("ls-files", "--error-unmatch", source).returncode:
+        return False
+    commit = git("rev-list", "-1", "HEAD", "--", output).stdout.strip()
+    return (
+        bool(commit)
+        and not git("diff", "--quiet", commit, "--", source, output).returncode
+    )
+
+
+def save_cached(path: Path, content: Mapping[str, Any]) -> None:
+    """Write a cache entry atomically, or skip it if the folder is not writable."""
+    with contextlib.suppress(OSError):
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        beside = path.with_name(f"{path.name}.{os.getpid()}")
+        beside.write_text(json.dumps(content))
+        beside.replace(path)

@@ -1,0 +1,129 @@
+"""Finds what a Solidity file defines and imports, without compiling it.
+
+Source: "Import Path Resolution" in the Solidity documentation.
+"""
+
+import codecs
+import posixpath
+import re
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from pathlib import Path
+from typing import NamedTuple
+
+from chandlery.common.documents import Unreadable, read_bytes, read_text
+from chandlery.node.devchain.sources.build_tools import REMAPPINGS, foundry_settings
+from chandlery.node.devchain.sources.files import Revision, installed, revision_of
+from chandlery.node.devchain.sources.source_map import SourcesError
+
+STRING = r""""(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'"""
+COMMENT = re.compile(rf"({STRING})|//[^\n]*|/\*.*?\*/", re.DOTALL)
+STATEMENT = re.compile(
+    rf"""{STRING}|\bimport\b[^;"']*(?P<path>{STRING})"""
+    r"|\b(?P<kind>abstract\s+contract|contract|library|interface)\s+(?P<name>[\w$]+)"
+)
+REMAPPING = re.compile(r"(?:(?P<context>[^:=]*):)?(?P<prefix>[^=]+)=(?P<target>.*)")
+MAX_CACHED_FILES = 10_000
+
+
+class SolidityFile(NamedTuple):
+    """A source file's text, its import paths and its contracts."""
+
+    text: str
+    imports: list[str]
+    definitions: dict[str, bool]
+    """Maps the name of each contract to whether it has code to deploy."""
+
+
+def read_solidity(path: Path) -> SolidityFile:
+    """Scan a source file. A missing file is empty. Raises SourcesError."""
+    revision = revision_of(path)
+    return _scan(path.absolute(), revision) if revision else SolidityFile("", [], {})
+
+
+@lru_cache(MAX_CACHED_FILES)
+def _scan(path: Path, _revision: Revision) -> SolidityFile:
+    try:
+        raw = read_bytes(path)
+    except Unreadable as error:
+        raise SourcesError(str(error)) from None
+    if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        text = raw.decode("utf-16", errors="replace")
+    else:
+        text = raw.decode("utf-8-sig", errors="surrogateescape")
+    found = list(STATEMENT.finditer(COMMENT.sub(lambda at: at[1] or " ", text)))
+    return SolidityFile(
+        text.replace("\r\n", "\n"),
+        [at["path"][1:-1] for at in found if at["path"]],
+        {
+            at["name"]: at["kind"] in ("contract", "library")
+            for at in found
+            if at["name"]
+        },
+    )
+
+
+class Imports:
+    """Resolves import paths in the project, its `lib` folder and its npm packages."""
+
+    def __init__(self, root: Path) -> None:
+        """Read the project's remappings. Raises SourcesError."""
+        self._root = root
+        self.remappings = [*self._automatic(), *self._configured()]
+        self._rules = []
+        for text in self.remappings:
+            if (rule := REMAPPING.fullmatch(text)) is None:
+                raise SourcesError(f"the remapping {text!r} must be PREFIX=FOLDER")
+            self._rules.append(rule.groups(""))
+
+    def _automatic(self) -> Iterator[str]:
+        """Yield the remappings of the dependencies in `lib`, as forge infers them."""
+        for folder in sorted(self._root.glob("lib/*/")):
+            base = f"lib/{folder.name}/"
+            for line in _lines(folder / REMAPPINGS):
+                yield line.replace("=", f"={base}", 1)
+            if not (self._root / folder.name).exists():
+                yield f"{folder.name}/={base}{'src/' * (folder / 'src').is_dir()}"
+
+    def _configured(self) -> Iterator[str]:
+        listed = foundry_settings(self._root).get("remappings", ())
+        for text in (*map(str, listed), *_lines(self._root / REMAPPINGS)):
+            # forge adds a slash that only one side of a remapping has.
+            prefix, equals, target = map(str.strip, text.partition("="))
+            if target and "/" in (prefix[-1:], target[-1:]):
+                prefix, target = f"{prefix.rstrip('/')}/", f"{target.rstrip('/')}/"
+            yield f"{prefix}{equals}{target.removeprefix('./')}"
+
+    def resolve(self, path: str, importer: str = "") -> str:
+        """Return solc's name for the file that `importer` imports as `path`."""
+        if path.startswith(("./", "../")):
+            path = posixpath.normpath(posixpath.join(posixpath.dirname(importer), path))
+        fitting = [
+            (len(context), len(prefix), position, target + path.removeprefix(prefix))
+            for position, (context, prefix, target) in enumerate(self._rules)
+            if importer.startswith(context) and path.startswith(prefix)
+        ]
+        return max(fitting)[-1] if fitting else path
+
+    def locate(self, name: str) -> Path | None:
+        """Return the file that solc calls `name`, or None if it does not exist."""
+        own = self._root / name
+        return own if own.is_file() else next(installed(self._root, name), None)
+
+    def closure(self, names: Iterable[str]) -> dict[str, SolidityFile]:
+        """Return these files and all that they import. solc reports missing files."""
+        found, waiting = {}, list(names)
+        while waiting:
+            name = waiting.pop()
+            if name not in found and (path := self.locate(name)):
+                found[name] = file = read_solidity(path)
+                waiting += (self.resolve(each, name) for each in file.imports)
+        return dict(sorted(found.items()))
+
+
+def _lines(file: Path) -> list[str]:
+    try:
+        lines = read_text(file).splitlines() if file.is_file() else []
+    except Unreadable as error:
+        raise SourcesError(str(error)) from None
+    return [line for line in map(str.strip, lines) if line and not line.startswith("#")]

@@ -1,0 +1,233 @@
+"""Reads compiler output, and looks up contracts by their code.
+
+sources = Sources.read([Path("out")])     # compiler output
+sources.line_of(code, counters)           # where a contract failed
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.documents import Unreadable, read_json
+from chandlery.common.showing import shown_error
+from chandlery.node.devchain.sources.interfaces import SELECTOR_BYTES, Interface
+from chandlery.node.devchain.sources.solidity import (
+    MAX_DEPTH,
+    MAX_FILE_BYTES,
+    artifact_contract,
+    is_artifact,
+    is_solidity,
+    solidity_contracts,
+)
+from chandlery.node.devchain.sources.source_map import (
+    Compiled,
+    SourceMap,
+    SourcesError,
+)
+from chandlery.node.devchain.sources.vyper import (
+    interface_only,
+    vyper_contracts,
+)
+from chandlery.node.execution.calls import ERROR, PANIC
+
+LAST_STEPS = 1000
+"""Maximum number of executed instructions to search for a failure's source line. The
+search goes backward from the failure.
+"""
+KNOWN_CODES = 1_000
+INDEX_FILE_KEYS = frozenset({"source_id_to_path", "buildInfo"})
+"""Keys that mark Foundry's and Hardhat's index files, which are not artifacts."""
+MAX_ARTIFACTS = 20_000
+"""Maximum number of JSON files in a folder of artifacts."""
+HOW = (
+    "create one with `vyper -f combined_json CONTRACT.vy -o FILE` or `solc "
+    "--standard-json`, or pass the output folder of Hardhat (artifacts) or Foundry "
+    "(out)"
+)
+
+
+class Sources:
+    """The contracts with known sources."""
+
+    def __init__(self, maps: Iterable[SourceMap] = ()) -> None:
+        self._contracts: dict[tuple[str, str, str], Compiled] = {}
+        self._errors: Interface | None = None
+        self._more = Interface(())
+        self.more_errors: Callable[[], Interface] | None = None
+        """An optional function that returns additional custom error definitions, such
+        as those of a whole project. It is a fallback for revert data that no known
+        contract can decode.
+        """
+        self.of = lru_cache(KNOWN_CODES)(self._of)
+        """Returns the source map of the contract with the given code, or None."""
+        self.add(map(Compiled.of, maps))
+
+    def __bool__(self) -> bool:
+        return bool(self._contracts)
+
+    @classmethod
+    def read(cls, paths: Sequence[Path]) -> "Sources":
+        """Read compiler output from files and folders. Raises SourcesError."""
+        found = cls()
+        for path in paths:
+            found.add(contracts_in(path))
+        return found
+
+    def add(self, contracts: Iterable[Compiled]) -> None:
+        """Add compiled contracts. If a contract is added twice, keep the copy whose
+        source map covers more files.
+        """
+        for made in contracts:
+            key = made.path, made.name, made.runtime
+            known = self._contracts.get(key)
+            if known is None or known.files < made.files:
+                self._contracts[key] = made
+                self.of.cache_clear()
+                self._errors = None
+
+    @property
+    def contracts(self) -> Sequence[Compiled]:
+        """All known contracts, in the order in which they were added."""
+        return list(self._contracts.values())
+
+    @property
+    def maps(self) -> list[SourceMap]:
+        """The source maps of all contracts, which are built on first use."""
+        return [made.map for made in self.contracts]
+
+    def statements(self) -> Iterator[tuple[str, int]]:
+        """Yield the (path, line) of every executable statement, with repetitions."""
+        for known in self.maps:
+            for made in (known, known.creation):
+                yield from made.statements().values() if made else ()
+
+    def title_of(self, known: SourceMap) -> str:
+        """Return a contract's name for reports. If contracts in several files have that
+        name, prefix it with the file's path.
+        """
+        paths = {made.path for made in self.contracts if made.name == known.name}
+        return f"{known.path}:{known.name}" if len(paths) > 1 else known.name
+
+    @property
+    def errors(self) -> Interface:
+        """An interface with the custom errors of all known contracts."""
+        if self._errors is None:
+            entries = [entry for made in self.contracts for entry in made.abi]
+            self._errors = Interface(entries)
+        return self._errors
+
+    def errors_for(self, output: bytes) -> Interface:
+        """Return the interface to use for decoding the revert data `output`."""
+        is_custom = len(output) >= SELECTOR_BYTES and not output.startswith(
+            (ERROR, PANIC)
+        )
+        if not is_custom or self.errors.error_entry(output):
+            return self.errors
+        if self.more_errors and not self._more.error_entry(output):
+            self._more = self.more_errors()
+        return self._more
+
+    def creating(self, code: bytes) -> SourceMap | None:
+        """Return the source map for the creation code `code`, or None if it is unknown.
+
+        `code` may end with constructor arguments.
+        """
+        made = [at.map.creation for at in self.contracts if at.is_made_by(code)]
+        return _longest([known for known in made if known])
+
+    def line_of(
+        self, code: bytes, counters: Sequence[int], output: bytes = b""
+    ) -> str | None:
+        """Describe the source line at which a call failed, or return None.
+
+        `code` is the contract's bytecode, and `output` is the call's revert data.
+        `counters` are the last executed program counters, newest first.
+        """
+        known = self.of(code)
+        return known.describe(counters, output) if known else None
+
+    def _of(self, code: bytes) -> SourceMap | None:
+        return _longest([made.map for made in self.contracts if made.runs(code)])
+
+
+def _longest(maps: Sequence[SourceMap]) -> SourceMap | None:
+    return max(maps, key=lambda known: len(known.runtime), default=None)
+
+
+def contracts_in(path: Path) -> Iterator[Compiled]:
+    """Yield the contracts in a compiler's output file or in a folder of artifacts.
+
+    Other files in a folder are ignored. Raises SourcesError.
+    """
+    if not path.is_dir():
+        yield from read_contracts(path)
+        return
+    files = sorted(path.rglob("*.json"))
+    if len(files) > MAX_ARTIFACTS:
+        raise SourcesError(
+            f"{path} has {len(files):,} JSON files: pass only the folder of the "
+            "artifacts"
+        )
+    for file in files:
+        try:
+            yield from read_contracts(file)
+        except SourcesError:
+            continue
+
+
+def read_contracts(path: Path) -> list[Compiled]:
+    """Return the contracts in one file of compiler output. Raises SourcesError."""
+    contracts: list[Compiled] = []
+    contracts += (
+        replace(made, artifact=path, siblings=contracts) for made in _parse(path)
+    )
+    return contracts
+
+
+def _parse(path: Path) -> list[Compiled]:
+    try:
+        document = read_json(path, MAX_FILE_BYTES, MAX_DEPTH)
+        if is_solidity(document):
+            return solidity_contracts(document, path)
+        if is_artifact(document):
+            return [artifact_contract(document, path)]
+        if isinstance(document, dict) and not INDEX_FILE_KEYS.isdisjoint(document):
+            return []
+        interface = _interface(document)
+        if interface:
+            return [interface_only(str(path), interface)]
+        return vyper_contracts(document, path)
+    except Unreadable as error:
+        raise SourcesError(f"{error}; {HOW}") from None
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
+        what = f"{path} is not a compiler's output ({shown_error(error)})"
+        raise SourcesError(f"{what}: {HOW}") from None
+
+
+def _interface(document: object) -> tuple[Mapping[str, Any], ...]:
+    """Return the ABI entries of a document that holds only an ABI."""
+    if isinstance(document, dict):
+        document = document.get("abi")
+    if not isinstance(document, list):
+        return ()
+    return tuple(
+        entry for entry in document if isinstance(entry, dict) and "type" in entry
+    )
+
+
+def last_counters(steps: Sequence[Mapping[str, Any]], depth: int) -> list[int]:
+    """Return the last program counters executed at call depth `depth`, newest first.
+
+    `steps` is an opcode-level trace. The top-level call has depth 0.
+    """
+    found: list[int] = []
+    for step in reversed(steps):
+        if step["depth"] == depth + 1:
+            found.append(int(step["pc"]))
+        elif found and step["depth"] <= depth:
+            break  # Earlier steps belong to the caller.
+        if len(found) == LAST_STEPS:
+            break
+    return found
