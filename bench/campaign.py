@@ -43,6 +43,7 @@ from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.cli import Terminal
 from chandlery.bench.cluster.launch import Cluster, ClusterLauncher
 from chandlery.bench.errors import BenchError, StorageError
+from chandlery.bench.fault_kinds import CGROUP_KINDS
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.report.headline import trial_line
 from chandlery.bench.results.descriptor import DETECTION
@@ -70,7 +71,6 @@ from chandlery.bench.targets.spec import (
 )
 from chandlery.bench.trial import TrialPlan, give_past, run_trial
 from chandlery.bench.workload.scenario import (
-    LINK_FAULTS,
     LOAD_NAME_OF_KNEE,
     Fault,
     Load,
@@ -657,7 +657,7 @@ class Campaign:
         # Decide from the whole scenario whether network faults are needed. All trials
         # then use the same cgroup setup, even those without network faults.
         cuts_links = any(
-            f.kind in LINK_FAULTS and not f.inject for f in self._scenario.faults
+            f.kind in CGROUP_KINDS and not f.inject for f in self._scenario.faults
         )
         sites = self._scenario.sites
         spec = _spec_for(state.spec, faults) or state.spec

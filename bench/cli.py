@@ -293,6 +293,8 @@ def _sites_argument(parser: argparse.ArgumentParser) -> None:
 
 def configure_spof(parser: argparse.ArgumentParser) -> None:
     """Define the arguments of `chandlery bench spof`."""
+    from chandlery.bench.fault_kinds import Scope, kinds_for
+
     parser.description = (
         "Find single points of failure: break each component in turn, and report "
         "which operations still work."
@@ -307,8 +309,8 @@ def configure_spof(parser: argparse.ArgumentParser) -> None:
         "--fault",
         action="append",
         metavar="KIND",
-        help="kill, pause, partition, one-way, loss, delay, disk-full, fsync-error "
-        "or clock-offset (repeatable; default: kill, pause and partition)",
+        help=f"one of {', '.join(kinds_for(Scope.COMPONENT))} "
+        "(repeatable; default: kill, pause and partition)",
     )
     parser.add_argument(
         "--component",

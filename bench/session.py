@@ -41,7 +41,7 @@ from chandlery.bench.clients.control import Control, ControlError, primary_locat
 from chandlery.bench.clients.factory import CustomersAbroad, make_adapter
 from chandlery.bench.clients.interface import Adapter, Operation, Progress
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
+from chandlery.bench.faults.cgroups import no_cgroups
 from chandlery.bench.faults.injector import FaultInjector
 from chandlery.bench.load.generator import Clock, Generator, PreciseTimer, new_loop
 from chandlery.bench.results.descriptor import PRIMARY, drawn_places
@@ -169,11 +169,10 @@ class Session:
         network fault is requested and cannot be injected.
         """
         equipment = self.running.equipment
-        # Give each fault injector its own `Cgroups` object. Undoing a fault removes all
-        # packet filters of a `Cgroups` object. With a shared object, one injector would
-        # undo the faults of the others.
+        # Remove any remaining packet filters when the session ends, so that the target
+        # can shut down cleanly.
         if equipment.cgroups is not None:
-            cgroups = Cgroups(equipment.cgroups.folder)
+            cgroups = equipment.cgroups.branch()
             self._closing.callback(cgroups.close)
             equipment = dataclasses.replace(equipment, cgroups=cgroups)
         return FaultInjector(control, self.descriptor, equipment, no_links)

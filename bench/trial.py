@@ -11,18 +11,15 @@ and still runs the audit.
 import asyncio
 import hashlib
 import secrets
-import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from random import Random
 from time import monotonic
 from typing import Any
 from urllib.parse import urlsplit
 
 from chandlery.bench.clients.control import (
-    ComponentState,
     Control,
     ControlError,
     machine_use,
@@ -30,26 +27,17 @@ from chandlery.bench.clients.control import (
 )
 from chandlery.bench.clients.interface import Adapter, Operation, Progress
 from chandlery.bench.errors import BenchError
+from chandlery.bench.fault_schedule import FaultSchedule
 from chandlery.bench.faults import commands
-from chandlery.bench.faults.cgroups import no_cgroups
-from chandlery.bench.faults.injector import (
-    DISK_FULL,
-    FSYNC_ERROR,
-    RUNNING_TIMEOUT_S,
-    crash,
-)
 from chandlery.bench.load.generator import Generator, LoadReport
 from chandlery.bench.load.workers import Assignment, PoolLoad, WorkerPool, client_files
-from chandlery.bench.results.descriptor import PLACE, PRIMARY, STANDBY
 from chandlery.bench.results.folder import (
     AUDIT,
-    BY_COMMAND,
     COMPONENTS,
     HEAL_FAILED,
     HISTORY,
     HOST_SILENCE_S,
     IDLE_CORES,
-    INJECT_FAILED,
     LAG,
     NS_PER_S,
     OBSERVATIONS,
@@ -64,11 +52,8 @@ from chandlery.bench.results.folder import (
 from chandlery.bench.session import Session
 from chandlery.bench.targets.launch import Running
 from chandlery.bench.workload.scenario import (
-    Fault,
-    Phases,
     Scenario,
     Step,
-    fault_moments,
     schedule,
 )
 from chandlery.bench.workload.scenario import Session as Visit
@@ -79,14 +64,9 @@ from chandlery.common.documents import Unreadable, read_json
 CLEANUP_TIMEOUT_S = 30.0
 PERIOD_S = 1.0  # the interval of progress lines and resource samples
 LATE_PERIOD_S = 0.25
-POLL_S = 0.1
 # Seconds to wait after latency is added between sites, so that adaptive timeouts can
 # adjust.
 SETTLE_S = 3.0
-DEAD_TIMEOUT_S = 10.0
-RECOVERY_WATCH_S = 120.0
-# Kinds of faults that may make the affected process exit.
-ENDS_PROCESSES = (DISK_FULL, FSYNC_ERROR)
 LOOKERS = 4
 IDLE_S, LOOKING_S = 0.5, 1.0
 IDLE_SHARE, IDLE_S_MAX = 0.2, 5.0
@@ -257,18 +237,25 @@ async def _under_load(
                     metering.cancel()
                 await faults.mend()
         except BaseExceptionGroup as problems:
+            await _undo_remaining(plan, faults)
             raise problems.exceptions[0] from None
         except asyncio.CancelledError:
-            with suppress(BenchError, TimeoutError):
-                async with asyncio.timeout(CLEANUP_TIMEOUT_S):
-                    if not plan.has_lost_a_worker:
-                        await faults.mend()
+            await _undo_remaining(plan, faults)
             raise
         finally:
+            faults.close()
             for watcher in watchers:
                 watcher.cancel()
             await asyncio.gather(*watchers, return_exceptions=True)
     return work.result(), given_up_s
+
+
+async def _undo_remaining(plan: TrialPlan, faults: FaultSchedule) -> None:
+    """Undo the faults of a trial that ends early, because the target may outlive it."""
+    with suppress(BenchError, TimeoutError):
+        async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+            if not plan.has_lost_a_worker:
+                await faults.mend()
 
 
 async def _last_look(session: Session) -> None:
@@ -424,213 +411,6 @@ async def _look(adapter: Adapter, operation: Operation, until: float) -> int:
 
 async def _cpu_s(control: Control) -> float:
     return sum(c.cpu_seconds for c in await control.components())
-
-
-# Faults
-
-
-class FaultSchedule:
-    """Injects a scenario's faults at their scheduled times.
-
-    Each stage of a fault is recorded as an event: "asked", "done", "dead" and
-    "running". A component that the scenario does not restart stays down until `mend` is
-    called, which records the event "mended". Faults that could not be injected are
-    recorded too, so that they are never mistaken for faults that the target survived.
-    """
-
-    def __init__(self, session: Session) -> None:
-        self._session = session
-        self._clock = session.clock
-        self._control = session.control()
-        self._dead: dict[str, Fault] = {}  # the fault that killed each component
-        self._is_over = asyncio.Event()
-        self._commands = 0  # the number of faults that commands have injected so far
-
-    async def run(self, faults: Sequence[Fault], phases: Phases, seed: int = 0) -> None:
-        """Inject all faults at their times; returns when the last one is over."""
-        async with asyncio.TaskGroup() as group:
-            for number, fault in enumerate(faults):
-                for turn, at_s in enumerate(fault_moments(fault, f"{seed}/{number}")):
-                    # A repeated fault picks a random matching component each time. A
-                    # fault that happens once picks the first matching component.
-                    draw = (
-                        Random(f"{seed}/{number}/{turn}") if fault.times > 1 else None
-                    )
-                    group.create_task(
-                        self._inject(fault, phases.fault_at_s + at_s, draw)
-                    )
-
-    async def mend(self) -> None:
-        """Undo the faults that are still active after the load, and wait until killed
-        components have restarted. The final check of the orders needs every replica to
-        be running.
-        """
-        self._is_over.set()
-        if not self._dead or self._control is None:
-            return
-        for name in self._dead:
-            try:
-                await self._control.restart(name)
-            except ControlError:
-                # Ignore a failed restart request, because the restart may succeed
-                # despite a timeout. The loop below checks that the component is
-                # running.
-                continue
-        waiting = dict(self._dead)
-        deadline_ns = self._clock.now_ns() + int(RUNNING_TIMEOUT_S * NS_PER_S)
-        while waiting and self._clock.now_ns() < deadline_ns:
-            for state in await self._states(self._control):
-                if state.state == "running" and state.name in waiting:
-                    self._event("mended", state.name, waiting.pop(state.name))
-            await asyncio.sleep(POLL_S)
-        for name, fault in waiting.items():
-            self._event("not_recovered", name, fault, watched_s=RUNNING_TIMEOUT_S)
-
-    async def _inject(self, fault: Fault, at_s: float, draw: Random | None) -> None:
-        await self._clock.sleep_until(int(at_s * NS_PER_S))
-        if fault.inject:
-            await self._run_commands(fault, at_s)
-            return
-        name, role = fault.site, PLACE
-        if not name:
-            name, role = await self._find(fault.roles, draw)
-        if self._control is None or not name:
-            reason = "the target has no control socket, and the fault no inject command"
-            if self._control is not None:
-                roles = ", ".join(fault.roles)
-                reason = f"the target has no component with role {roles}"
-                reason += " that still runs" * bool(self._dead)
-            self._event("not_run", "", fault, reason=reason)
-            return
-        cluster = self._session.running.equipment.cluster
-        if fault.whole_host and cluster is not None:
-            host_of = cluster.host_of
-            others = (n for n in host_of if host_of[n] == host_of[name] and n != name)
-            name = "+".join([name, *others])
-        self._event("asked", name, fault, role=role)
-        try:
-            if fault.site or "+" in name:
-                await self._hold(self._control, name, fault, at_s)
-            elif fault.kind == "kill":
-                await self._kill(self._control, name, fault)
-            elif fault.kind == "crash":
-                method = await crash(self._control, name)
-                self._event("done", name, fault, method=method)
-            else:
-                await self._hold(self._control, name, fault, at_s)
-        except BenchError as error:
-            self._event("not_run", name, fault, reason=str(error))
-
-    async def _run_commands(self, fault: Fault, at_s: float) -> None:
-        """Inject a fault with its shell command, keep it for its duration, heal it."""
-        self._commands += 1
-        name = BY_COMMAND + f" {self._commands}" * (self._commands > 1)
-
-        def unhealed(reason: str) -> None:
-            self._event(HEAL_FAILED, name, fault, reason=reason)
-            print(f"\nchandlery: heal the target yourself: {reason}", file=sys.stderr)
-
-        self._event("asked", name, fault, role=next(iter(fault.roles), ""))
-        log = self._session.folder / commands.LOG
-        try:
-            async with commands.injected(fault, log, unhealed):
-                self._event("dead", name, fault)
-                await self._lasted(fault, at_s)
-        except commands.CommandFailed as error:
-            self._event("not_run", name, fault, reason=str(error))
-            self._event(INJECT_FAILED, name, fault, reason=str(error))
-        else:
-            self._event("running" if fault.duration_s else "mended", name, fault)
-
-    async def _lasted(self, fault: Fault, at_s: float) -> None:
-        """Wait until it is time to undo a fault that began at `at_s`."""
-        if fault.duration_s is None:
-            await self._is_over.wait()
-        else:
-            await self._clock.sleep_until(int((at_s + fault.duration_s) * NS_PER_S))
-
-    async def _kill(self, control: Control, name: str, fault: Fault) -> None:
-        self._dead[name] = fault
-        stays_s = -1 if fault.duration_s is None else fault.duration_s
-        await control.kill(name, stays_s)
-        self._event("done", name, fault)
-        await self._watch(control, name, fault)
-        if fault.duration_s is not None:
-            del self._dead[name]
-
-    async def _hold(
-        self, control: Control, name: str, fault: Fault, at_s: float
-    ) -> None:
-        """Inject a fault, keep it for its duration, undo it."""
-        reason = no_cgroups() or "the target was started without cgroups"
-        injector = self._session.injector(control, reason)
-        method = await injector.begin(fault.kind, name)
-        self._event("done", name, fault, method=method)
-        await self._lasted(fault, at_s)
-        await injector.undo()
-        if fault.kind in ENDS_PROCESSES or fault.kind == "kill":
-            try:
-                await injector.running()
-            except BenchError:
-                self._event("not_recovered", name, fault, watched_s=RUNNING_TIMEOUT_S)
-                return
-        self._event("mended" if fault.duration_s is None else "running", name, fault)
-
-    async def _find(self, roles: Sequence[str], draw: Random | None) -> tuple[str, str]:
-        """Return the name and role of a live component that has one of `roles`.
-
-        Call this at injection time, because a role such as "primary" can move to
-        another component.
-        """
-        alive = [
-            c for c in self._session.descriptor.components if c.name not in self._dead
-        ]
-        for role in roles:
-            if (name := await self._session.holder(role)) is not None:
-                for component in alive:
-                    if component.name == name:
-                        return name, role
-            found = [component.name for component in alive if component.role == role]
-            if role == STANDBY and (primary := await self._session.holder(PRIMARY)):
-                databases = (c.name for c in alive if c.role == "database")
-                found = [name for name in databases if name != primary]
-            if found:
-                return (found[0] if draw is None else draw.choice(found)), role
-        return "", ""
-
-    async def _watch(self, control: Control, name: str, fault: Fault) -> None:
-        """Record an event when a killed component stops, and when it runs again."""
-        stays = fault.duration_s is None
-        watched_s = DEAD_TIMEOUT_S if stays else RECOVERY_WATCH_S
-        deadline_ns = self._clock.now_ns() + int(watched_s * NS_PER_S)
-        restarts: int | None = None
-        seen_dead = False
-        while self._clock.now_ns() < deadline_ns:
-            states = {c.name: c for c in await control.components()}
-            state = states[name]
-            restarts = state.restarts if restarts is None else restarts
-            if not seen_dead and state.state != "running":
-                seen_dead = True
-                self._event("dead", name, fault, exit=state.exit)
-            if seen_dead and stays:
-                return
-            # If the component died and restarted between two polls, only its restart
-            # count has changed.
-            if state.state == "running" and (seen_dead or state.restarts > restarts):
-                self._event("running", name, fault, restarts=state.restarts)
-                return
-            await asyncio.sleep(POLL_S)
-        self._event("not_recovered", name, fault, watched_s=watched_s)
-
-    async def _states(self, control: Control) -> list[ComponentState]:
-        try:
-            return await control.components()
-        except ControlError:
-            # The process supervisor did not answer; the caller will poll again.
-            return []
-
-    def _event(self, event: str, component: str, fault: Fault, **facts: object) -> None:
-        self._session.event(event, component, fault=fault.kind, **facts)
 
 
 # Preloading orders

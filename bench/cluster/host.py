@@ -22,7 +22,7 @@ from chandlery.bench.clients.control import machine_use
 from chandlery.bench.cluster.traffic import SentBytes
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
-from chandlery.bench.faults.injector import drop_packets
+from chandlery.bench.faults.effects import drop_packets
 from chandlery.bench.load.actors import Actor, import_distributed
 from chandlery.bench.results.folder import machine_facts, package_versions
 from chandlery.bench.targets.launch import (

@@ -29,7 +29,7 @@ from chandlery.bench.cluster.host import FOLDER, HostAgent, Launch
 from chandlery.bench.cluster.preflight import ClusterPlan
 from chandlery.bench.document import plural
 from chandlery.bench.errors import BenchError
-from chandlery.bench.faults.injector import Equipment
+from chandlery.bench.faults.equipment import Equipment
 from chandlery.bench.load.actors import connected
 from chandlery.bench.load.workers import WorkerPool, start_pool
 from chandlery.bench.results.descriptor import (
@@ -119,6 +119,9 @@ class RemoteComponents:
 
     def __init__(self, cluster: Cluster, host_of: Mapping[str, str]) -> None:
         self.host_of = host_of
+        self.can_filter = not any(
+            cluster.plan.hosts[host].facts["no_partitions"] for host in host_of.values()
+        )
         self._agents = cluster.agents
         self._machine_of = cluster.plan.machine_of
         self._generating = {self._machine_of(at) for at in cluster.plan.generators}
@@ -132,10 +135,8 @@ class RemoteComponents:
         try:
             if op == "list":
                 return await self._list(fields)
-            await _on_all(
-                (host, self._agents[host].control(op, fields | {"component": name}))
-                for name, host in self._named(str(fields.get("component")))
-            )
+            host = self._host(str(fields.get("component")))
+            await _on(host, self._agents[host].control(op, fields))
         except BenchError as error:
             raise ControlError(str(error)) from None
         return {}
@@ -164,27 +165,22 @@ class RemoteComponents:
             "machine": {**total, "others_s": others_s},
         }
 
-    async def drop(self, kind: str, components: str, fault: int) -> None:
-        """Inject a network fault into components. Raises BenchError, after undoing it,
-        if one of their hosts cannot filter packets.
+    async def drop(self, kind: str, component: str, fault: int) -> None:
+        """Inject a network fault into a component. Raises BenchError if its host cannot
+        filter packets.
         """
-        try:
-            for name, host in self._named(components):
-                await _on(host, self._agents[host].drop(kind, name, fault))
-        except BenchError:
-            await self.heal(components, fault)
-            raise
+        host = self._host(component)
+        await _on(host, self._agents[host].drop(kind, component, fault))
 
-    async def heal(self, components: str, fault: int) -> None:
-        """Undo a network fault."""
-        hosts = {host for _, host in self._named(components)}
-        await _on_all((host, self._agents[host].heal(fault)) for host in hosts)
+    async def heal(self, component: str, fault: int) -> None:
+        """Undo a network fault on a component's host."""
+        host = self._host(component)
+        await _on(host, self._agents[host].heal(fault))
 
-    def _named(self, components: str) -> list[tuple[str, str]]:
-        names = components.split("+")
-        if unknown := [name for name in names if name not in self.host_of]:
-            raise BenchError(f"the target has no component '{unknown[0][:40]}'")
-        return [(name, self.host_of[name]) for name in names]
+    def _host(self, component: str) -> str:
+        if component not in self.host_of:
+            raise BenchError(f"the target has no component '{component[:40]}'")
+        return self.host_of[component]
 
 
 class ClusterLauncher:

@@ -24,7 +24,7 @@ from chandlery.bench.cluster import placing
 from chandlery.bench.cluster.host import HostAgent, Route, routes_to
 from chandlery.bench.document import listed, plural
 from chandlery.bench.errors import BenchError, nearest
-from chandlery.bench.faults.injector import PACKET_FAULTS, PROCESS_FAULTS
+from chandlery.bench.fault_kinds import KIND_BY_NAME, Tool, kinds_using
 from chandlery.bench.load.actors import Actors, connected
 from chandlery.bench.load.workers import WorkerSettings, measure_offset
 from chandlery.bench.results.descriptor import load_descriptor
@@ -233,12 +233,12 @@ def _warnings(plan: ClusterPlan, scenario: Scenario, is_encrypted: bool) -> list
             "nothing; start those workers with --local-directory on a disk"
         )
     kinds = {fault.kind for fault in scenario.faults if not fault.inject}
-    if unable := sorted(kinds - {*PROCESS_FAULTS, *PACKET_FAULTS}):
+    if unable := sorted(k for k in kinds if not KIND_BY_NAME[k].works_on_cluster):
         lines.append(f"warning: {listed(unable)} cannot be injected on a cluster")
     lines += [
         f"warning: no network faults on {host.name}: {host.facts['no_partitions']}"
         for host in hosts
-        if host.facts["no_partitions"] and kinds.intersection(PACKET_FAULTS)
+        if host.facts["no_partitions"] and kinds.intersection(kinds_using(Tool.FILTER))
     ]
     return lines
 

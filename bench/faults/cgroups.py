@@ -8,7 +8,7 @@ Supervisors put each component in its own cgroup if CHANDLERY_CGROUP names a cgr
 folder. All components of a local target communicate over loopback, so a small eBPF
 program, assembled here, drops or counts the packets of all sockets in one cgroup. A
 partition acts like a pulled cable: nothing is answered or refused. Delay (see
-`injector.Relays`) and IPv6 are not supported.
+`equipment.Relays`) and IPv6 are not supported.
 
 Tracepoints count every fsync(2) and fdatasync(2) in a cgroup without stopping the
 process, which shows whether a server really waits for the disk. Writes with O_SYNC or
@@ -273,6 +273,7 @@ class Cgroups:
         self._cuts: list[_Attached] = []
         self._counters: dict[str, tuple[int, _Attached]] = {}
         self._before: str | None = None
+        self._branches: list[Cgroups] = []
 
     @classmethod
     def claim(cls) -> "Cgroups":
@@ -300,8 +301,17 @@ class Cgroups:
         self.close()
         _remove(self.folder)
 
+    def branch(self) -> "Cgroups":
+        """Return a view of the same cgroups whose filters can be removed separately.
+        It is closed together with this object at the latest.
+        """
+        self._branches.append(Cgroups(self.folder))
+        return self._branches[-1]
+
     def close(self) -> None:
         """Undo every partition, stop counting, close all descriptors."""
+        while self._branches:
+            self._branches.pop().close()
         self.heal()
         for counter, attached in self._counters.values():
             attached.remove()

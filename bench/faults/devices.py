@@ -221,6 +221,7 @@ class Clocks:
         """Compile the clock library into a folder that the processes can read."""
         library = compiled(PRELOAD, folder)
         self._table = folder / "clocks"
+        self._rows: dict[str, list[bytes]] = {}
         self.set_right()
         self._table.chmod(0o755)
         self.environment = {
@@ -228,13 +229,17 @@ class Clocks:
             "CHANDLERY_CLOCKS": str(self._table),
         }
 
-    def set_wrong(self, pids: Sequence[int], by_s: float) -> None:
-        """Set the clocks of `pids` ahead by `by_s` seconds, and reset all others."""
-        rows = [ROW.pack(pid, int(by_s * 1e9)) for pid in pids[:ROWS]]
-        self._write(b"".join(rows))
+    def set_wrong(self, pids: Sequence[int], by_s: float, owner: str = "") -> None:
+        """Set the clocks of `pids` ahead by `by_s` seconds, and reset the other clocks
+        that `owner` has set.
+        """
+        self._rows[owner] = [ROW.pack(pid, int(by_s * 1e9)) for pid in pids]
+        rows = [row for owned in self._rows.values() for row in owned]
+        self._write(b"".join(rows[:ROWS]))
 
     def set_right(self) -> None:
         """Reset all clocks."""
+        self._rows.clear()
         self._write(b"")
 
     def _write(self, rows: bytes) -> None:

@@ -15,6 +15,7 @@ or if the caller provides a `split` function.
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,7 +25,10 @@ import aiohttp
 
 from chandlery.bench.clients.control import Control, ControlError, primary_locator
 from chandlery.bench.errors import BenchError
+from chandlery.bench.fault_kinds import Tool
 from chandlery.bench.faults.cgroups import Cgroups
+from chandlery.bench.faults.effects import Injection
+from chandlery.bench.faults.equipment import Equipment
 from chandlery.bench.live.failures import Failures
 from chandlery.bench.live.traffic import Address, Traffic
 from chandlery.bench.results.descriptor import (
@@ -53,6 +57,8 @@ CAN = {
     "cut": ("join", "kill"),
     "down": ("restart",),
 }
+REMEDIES = {"kill": "restart", "pause": "resume"}
+"""The process faults of the live pages, and the action that ends each of them."""
 NEWEST_BLOCK = {
     "jsonrpc": "2.0",
     "id": 1,
@@ -106,6 +112,9 @@ class Observer:
         self._control = Control(descriptor["control"], START_TIMEOUT_S)
         self._locate = primary_locator(folder_of(self._control.path))
         self._cgroups = None if cgroups is None else Cgroups(cgroups)
+        self._equipment = Equipment(cgroups=self._cgroups)
+        self._stopped: dict[str, Injection] = {}
+        self._partitions: dict[str, Injection] = {}
         self._split = split
         self._cut: set[str] = set()
         self._listeners = listeners_of(descriptor)
@@ -180,25 +189,42 @@ class Observer:
             self._failures.watch(task, f"The {action} of {label_of(part)}")
 
     async def _command(self, part: str, action: str) -> None:
-        control = Control(self._control.path, START_TIMEOUT_S)
-        # A killed component stays down until it is restarted explicitly.
-        stays = {"restart_after_s": -1} if action == "kill" else {}
-        try:
-            await control.request(action, component=part, **stays)
-        finally:
-            await control.close()
+        """Inject or end a process fault. A component has one such fault at a time."""
+        earlier = self._stopped.get(part)
+        async with AsyncExitStack() as closing:
+            # Each action has its own connection, because a restart takes long.
+            control = Control(self._control.path, START_TIMEOUT_S)
+            closing.push_async_callback(control.close)
+            if action in REMEDIES:
+                fault = Injection(
+                    action, (part,), Tool.SUPERVISOR, control, self._equipment
+                )
+                await fault.apply()
+                self._stopped[part] = fault
+            elif earlier and action == REMEDIES[earlier.kind]:
+                del self._stopped[part]
+            else:
+                # The user may also repair what was broken from a terminal.
+                await control.request(action, component=part)
+                return
+            if earlier is not None:
+                closing.push_async_callback(earlier.control.close)
+                await earlier.undo()
 
     async def _set_cut(self, part: str, is_cut: bool) -> None:
         cut = self._cut | {part} if is_cut else self._cut - {part}
         if self._split is not None:
             await self._split(cut)
-        elif self._cgroups is not None:
-            self._cgroups.path(part)
-            self._cgroups.heal()
-            for name in cut:
-                self._cgroups.isolate(name)
-        else:
+        elif self._cgroups is None:
             raise BenchError("links cannot be cut here: that takes root and cgroup2")
+        elif is_cut and part not in self._partitions:
+            fault = Injection(
+                "partition", (part,), Tool.FILTER, self._control, self._equipment
+            )
+            await fault.apply()
+            self._partitions[part] = fault
+        elif not is_cut and part in self._partitions:
+            await self._partitions.pop(part).undo()
         self._cut = cut
 
     def _is_cut(self, ends: tuple[str, str]) -> bool:

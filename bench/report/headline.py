@@ -34,22 +34,12 @@ from chandlery.bench.document import (
     quantile_name,
     seconds,
 )
+from chandlery.bench.fault_kinds import KIND_BY_NAME
 from chandlery.bench.report.ratios import bracketed
 from chandlery.bench.report.trust import trust_of
 from chandlery.bench.results.descriptor import PLACE
 
-FAULT_NAMES = {
-    "kill": "node failure",
-    "crash": "process crash",
-    "pause": "pause",
-    "partition": "network partition",
-    "one-way": "one-way partition",
-    "loss": "packet loss",
-    "delay": "network delay",
-    "disk-full": "full disk",
-    "fsync-error": "fsync error",
-    "clock-offset": "clock offset",
-}
+FAULT_NAMES = {name: kind.label for name, kind in KIND_BY_NAME.items()}
 INVALID = Cell("invalid trial", None, "bad")
 
 

@@ -37,15 +37,10 @@ from chandlery.bench.clients.control import Control, ControlError, primary_locat
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal
 from chandlery.bench.errors import BenchError
+from chandlery.bench.fault_kinds import CGROUP_KINDS, Tool, kinds_requiring, kinds_using
 from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
 from chandlery.bench.faults.devices import Clocks, SmallDisk, no_clocks, no_disks
-from chandlery.bench.faults.injector import (
-    CLOCK_OFFSET,
-    DISK_FULL,
-    LINK_FAULTS,
-    Equipment,
-    Relays,
-)
+from chandlery.bench.faults.equipment import Equipment, Relays
 from chandlery.bench.results.descriptor import (
     DETECTION,
     PRIMARY,
@@ -104,8 +99,8 @@ class Launcher:
     """Starts one target with support for the given kinds of faults, and stops it again.
 
     `has_cgroups` puts each component into a cgroup. By default, cgroups are used if
-    `faults` includes a network fault. `sites` spreads the components over several
-    geographic sites.
+    `faults` includes one that drops packets. `sites` spreads the components over
+    several geographic sites.
     """
 
     def __init__(
@@ -127,7 +122,7 @@ class Launcher:
         self._folder.chmod(0o711)
         self._log_folder = log_folder
         self._faults = faults
-        cuts_links = not {*LINK_FAULTS}.isdisjoint(faults)
+        cuts_links = not {*CGROUP_KINDS}.isdisjoint(faults)
         self._has_cgroups = cuts_links if has_cgroups is None else has_cgroups
         self._child: Child | None = None
         self._gateway: Child | None = None
@@ -219,20 +214,20 @@ class Launcher:
         planned faults need. Tools that this machine or the target does not support are
         skipped.
         """
-        equipment, faults = self._equipment, self._faults
+        equipment, faults = self._equipment, set(self._faults)
         if self._has_cgroups and no_cgroups() is None:
             equipment.cgroups = self._claimed.enter_context(Cgroups.claim())
-        if CLOCK_OFFSET in faults and no_clocks() is None:
+        if faults.intersection(kinds_using(Tool.CLOCK)) and no_clocks() is None:
             equipment.clocks = await asyncio.to_thread(Clocks, self._folder)
             self._environment = equipment.clocks.environment
-        cuts_links = not {*LINK_FAULTS}.isdisjoint(faults)
         if self._sites:
             await self._put_apart()
-        has_relays = "delay" in faults or (cuts_links and equipment.cgroups is None)
+        relayed = kinds_requiring if equipment.cgroups else kinds_using
+        has_relays = not faults.isdisjoint(relayed(Tool.RELAY))
         # A target with several geographic sites needs no extra TCP proxies. The links
         # between its sites already have them.
         has_relays = has_relays and not self._sites
-        has_disks = DISK_FULL in faults and no_disks() is None
+        has_disks = faults.intersection(kinds_using(Tool.DISK)) and no_disks() is None
         if self.spec.kind != "validators" or not (has_relays or has_disks):
             return
         words = ["init", str(home), *network_words(self.spec)]

@@ -24,13 +24,19 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from hashlib import shake_128
-from itertools import accumulate, combinations, islice, pairwise
+from itertools import accumulate, islice, pairwise
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, overload
 
 from chandlery.bench.declared import Consensus, Limits
 from chandlery.bench.errors import BenchError, Fields, nearest, reading, shown
+from chandlery.bench.fault_kinds import (
+    VALIDATOR_TOOLS,
+    Scope,
+    kinds_for,
+    kinds_requiring,
+)
 from chandlery.bench.workload.settings import SHIPPED as SHIPPED
 from chandlery.bench.workload.settings import LenientFields, Problems, Tables, completed
 from chandlery.common.documents import parse_toml, read_text
@@ -42,21 +48,15 @@ if TYPE_CHECKING:
 SIZES = ("quick", "standard", "full")
 OPERATIONS = ("browse", "place_order", "track", "read_profile", "change_address")
 WRITES = ("place_order", "change_address")
-LINK_FAULTS = ("partition", "one-way", "loss", "delay")
 CLIENTS = ("aiohttp", "httptools")
-FAULT_KINDS = (
-    *("kill", "crash", "pause"),
-    *LINK_FAULTS,
-    *("disk-full", "fsync-error", "clock-offset"),
-)
+FAULT_KINDS = kinds_for(Scope.COMPONENT)
 """The kinds of faults that a scenario may inject."""
-SITE_FAULTS = ("kill", "pause", *LINK_FAULTS)
-HOST_FAULTS = ("kill", "pause", "partition", "one-way", "loss")
+SITE_FAULTS = kinds_for(Scope.SITE)
+HOST_FAULTS = kinds_for(Scope.HOST)
 GENERATOR = "generator"  # The name of the load generator in `[[host]]` tables.
 FIRST_PORT = 7300
-NON_OVERLAPPING_FAULTS = ("delay", "clock-offset")
 # Faults that can be injected into validators, but not into the centralized shop.
-FAULTS_OF_VALIDATORS = ("delay", "disk-full")
+FAULTS_OF_VALIDATORS = kinds_requiring(*VALIDATOR_TOOLS)
 
 LOAD_S_MAX = 24 * 3600.0
 RATE_MAX = 100_000.0
@@ -236,8 +236,9 @@ class Fault:
     """A fault to inject into a component or a site."""
 
     kind: Annotated[str, OneOf(*FAULT_KINDS)]
-    """The kind of fault. `kill` takes down the component's whole machine. `crash` ends
-    only its process, which the supervisor restarts. Required.
+    """The kind of fault. `machine-loss` silences the component, like a power failure.
+    `kill` ends its processes, so that connections are refused. `crash` ends only its
+    server program, which is restarted automatically. Required.
     """
     roles: tuple[str, ...]
     """The component roles that the fault may hit, in order of preference. The first
@@ -1031,27 +1032,6 @@ def _check_commands(scenario: Scenario) -> Iterator[str]:
             yield f"{place}: inject excludes site, detection_s and whole_host"
 
 
-def _check_overlaps(scenario: Scenario) -> Iterator[str]:
-    """Yield an error if two delay faults, or two clock faults, overlap on one target.
-    They must not overlap, because undoing one of them would undo both.
-    """
-    by_time = sorted(scenario.faults, key=lambda fault: fault.at_s)
-    for fault, later in combinations(by_time, 2):
-        is_alike = (fault.kind, fault.trial) == (later.kind, later.trial)
-        if not is_alike or fault.kind not in NON_OVERLAPPING_FAULTS:
-            continue
-        are_apart = fault.targets and {*fault.targets}.isdisjoint(later.targets)
-        if fault.duration_s is None:
-            end_s = scenario.phases.after_fault_s
-        else:
-            end_s = fault.last_s + fault.duration_s
-        if later.at_s < end_s and not (are_apart and later.targets):
-            yield (
-                f": a '{fault.kind}' begins at {later.at_s:g} s, before that of "
-                f"{fault.at_s:g} s has ended: begin it at {end_s:g} s or later"
-            )
-
-
 def _check_names(scenario: Scenario) -> Iterator[str]:
     if "/" in scenario.name or len(scenario.name) > NAME_MAX:
         yield f".name: it names a folder: no slash, and at most {NAME_MAX} characters"
@@ -1103,7 +1083,6 @@ CONSTRAINTS: dict[Check, str] = {
     _check_loads: "load knee",
     _check_sweep: "knee session",
     _check_faults: "fault phases site",
-    _check_overlaps: "fault phases",
     _check_commands: "fault",
 }
 EFFECTS: dict[Check, str] = {

@@ -1,0 +1,157 @@
+"""The table of fault kinds.
+
+Scenario validation, help texts, report labels and `chandlery bench faults` are derived
+from this table. A new kind needs one row here and one function in `faults.effects`.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, Flag, auto
+
+MACHINE_LOSS = "machine-loss"
+
+
+class Scope(Flag):
+    """What a fault can hit."""
+
+    COMPONENT = auto()
+    SITE = auto()
+    HOST = auto()
+    """All components on one host of a cluster."""
+    GROUP = auto()
+    """Components that stay connected to each other. Scenarios cannot name a group."""
+    ANY = COMPONENT | SITE | HOST
+
+
+class Tool(Enum):
+    """The equipment that injects a fault. Results name it by its value."""
+
+    SUPERVISOR = "supervisor"
+    FREEZE_AND_FILTER = "freeze and kernel"
+    FREEZE = "freeze"
+    FILTER = "kernel"
+    RELAY = "relay"
+    DISK = "small disk"
+    STRACE = "strace"
+    CLOCK = "preloaded clock"
+
+
+@dataclass(frozen=True, slots=True)
+class FaultKind:
+    """One kind of fault. Users type its `name`, and reports show its `label`."""
+
+    name: str
+    label: str
+    effect: str
+    scopes: Scope
+    tools: tuple[Tool, ...]
+    """The tools that can inject the fault. The first available one is used."""
+    takes_down: bool = False
+    """Whether the component is dead while the fault lasts, and restarts afterwards."""
+
+    @property
+    def works_on_cluster(self) -> bool:
+        """Whether the fault can be injected into components on other hosts."""
+        return Scope.HOST in self.scopes or Tool.SUPERVISOR in self.tools
+
+
+_NETWORK = (Tool.FILTER, Tool.RELAY)
+_ROWS = (
+    FaultKind(
+        MACHINE_LOSS,
+        "machine loss",
+        "nothing is answered or refused, and the processes later restart from disk",
+        Scope.ANY,
+        (Tool.FREEZE_AND_FILTER, Tool.FREEZE),
+        takes_down=True,
+    ),
+    FaultKind(
+        "kill",
+        "process kill",
+        "all processes get SIGKILL, so connections are refused immediately",
+        Scope.ANY,
+        (Tool.SUPERVISOR,),
+        takes_down=True,
+    ),
+    FaultKind(
+        "crash",
+        "process crash",
+        "the server program gets SIGKILL and is restarted automatically",
+        Scope.COMPONENT,
+        (Tool.SUPERVISOR,),
+    ),
+    FaultKind(
+        "pause",
+        "pause",
+        "all processes are frozen, and later continue",
+        Scope.ANY,
+        (Tool.SUPERVISOR,),
+    ),
+    FaultKind(
+        "partition", "network partition", "all packets are dropped", Scope.ANY, _NETWORK
+    ),
+    FaultKind(
+        "split",
+        "network split",
+        "packets between two groups of components are dropped",
+        Scope.GROUP,
+        _NETWORK,
+    ),
+    FaultKind(
+        "one-way",
+        "one-way partition",
+        "outgoing packets are dropped",
+        Scope.ANY,
+        _NETWORK,
+    ),
+    FaultKind("loss", "packet loss", "random packets are dropped", Scope.ANY, _NETWORK),
+    FaultKind(
+        "delay",
+        "network delay",
+        "all packets are delayed",
+        Scope.COMPONENT | Scope.SITE,
+        (Tool.RELAY,),
+    ),
+    FaultKind(
+        "disk-full",
+        "full disk",
+        "writes fail with ENOSPC",
+        Scope.COMPONENT,
+        (Tool.DISK,),
+    ),
+    FaultKind(
+        "fsync-error",
+        "fsync error",
+        "fsync fails with EIO",
+        Scope.COMPONENT,
+        (Tool.STRACE,),
+    ),
+    FaultKind(
+        "clock-offset",
+        "clock offset",
+        "the wall clock jumps ahead",
+        Scope.COMPONENT,
+        (Tool.CLOCK,),
+    ),
+)
+KIND_BY_NAME = {kind.name: kind for kind in _ROWS}
+VALIDATOR_TOOLS = (Tool.RELAY, Tool.DISK)
+"""The tools that cannot be set up for the components of the centralized shop."""
+
+
+def kinds_for(scope: Scope) -> tuple[str, ...]:
+    """Return the names of the kinds that can hit `scope`."""
+    return tuple(kind.name for kind in _ROWS if scope in kind.scopes)
+
+
+def kinds_using(*tools: Tool) -> tuple[str, ...]:
+    """Return the names of the kinds that one of `tools` can inject."""
+    return tuple(kind.name for kind in _ROWS if {*kind.tools} & {*tools})
+
+
+def kinds_requiring(*tools: Tool) -> tuple[str, ...]:
+    """Return the names of the kinds that nothing but `tools` can inject."""
+    return tuple(kind.name for kind in _ROWS if {*kind.tools} <= {*tools})
+
+
+CGROUP_KINDS = kinds_using(Tool.FREEZE_AND_FILTER, *_NETWORK)
+"""The kinds for which components are put into cgroups, if the machine allows it."""

@@ -1,0 +1,290 @@
+"""Applies each kind of fault, so that it can be undone without ending any other fault.
+
+    fault = Injection("pause", ("db1",), Tool.SUPERVISOR, control, equipment)
+    async with fault:
+        ...
+
+Each kind has one function in EFFECTS. It applies the fault, and pushes the steps that
+undo exactly this effect onto the injection's exit stack.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from functools import partial
+
+from chandlery.bench.clients.control import ComponentState, Control
+from chandlery.bench.errors import BenchError
+from chandlery.bench.fault_kinds import MACHINE_LOSS, Tool
+from chandlery.bench.faults.cgroups import Cgroups, PacketDirection
+from chandlery.bench.faults.devices import FsyncErrors, family_of
+from chandlery.bench.faults.equipment import Equipment, Relays
+from chandlery.bench.faults.processes import POLL_S, Hold, state_of
+from chandlery.bench.results.descriptor import Link
+from chandlery.common.relay import LinkConditions
+
+DELAY_S = 0.1
+CLOCK_OFFSET_S = 60.0
+"""Seconds by which a clock is set ahead; more than validators tolerate."""
+LOSS_SHARE = 0.2
+
+
+@dataclass(slots=True, eq=False)
+class Injection:
+    """One fault on some components. If `site` is set, they are that site's components,
+    and a network fault hits the site's links. Only a split needs `links`.
+    """
+
+    kind: str
+    components: tuple[str, ...]
+    tool: Tool
+    control: Control
+    equipment: Equipment
+    site: str = ""
+    links: Sequence[Link] = ()
+    cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
+    affected: list[str] = field(default_factory=list)
+    """The components that this fault may have stopped, and must restart at its end."""
+
+    async def apply(self) -> None:
+        """Inject the fault. Raises BenchError, after undoing any partial effect."""
+        try:
+            await EFFECTS[self.kind](self)
+        except BaseException:
+            await self.undo()
+            raise
+        entry = (self.kind, self.components)
+        self.equipment.active.append(entry)
+        self.cleanup.callback(self.equipment.active.remove, entry)
+
+    async def undo(self) -> None:
+        """Undo the fault. Raises BenchError."""
+        await self.cleanup.aclose()
+
+    async def __aenter__(self) -> None:
+        await self.apply()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.undo()
+
+
+# Process faults
+
+
+def _revive_afterwards(fault: Injection) -> None:
+    revive = fault.equipment.processes.revive
+    fault.cleanup.push_async_callback(revive, fault.control, fault.affected)
+
+
+async def _hold(hold: Hold, fault: Injection) -> None:
+    if not fault.components:
+        raise BenchError(f"the target has no component in {fault.site}")
+    processes = fault.equipment.processes
+    for name in fault.components:
+        await processes.acquire(fault.control, name, hold)
+        fault.cleanup.push_async_callback(processes.release, fault.control, name, hold)
+        fault.affected.append(name)
+
+
+async def _stop(hold: Hold, fault: Injection) -> None:
+    _revive_afterwards(fault)
+    await _hold(hold, fault)
+
+
+async def _lose_machine(fault: Injection) -> None:
+    """Freeze the processes, and kill them only when the fault ends. An earlier kill
+    would make the kernel reset their connections, which a dead machine cannot do.
+    """
+    _revive_afterwards(fault)
+    if fault.tool is Tool.FREEZE_AND_FILTER:
+        await _filter_packets("partition", fault)
+    await _hold(Hold.FREEZE | Hold.KILL, fault)
+
+
+async def _crash(fault: Injection) -> None:
+    for name in fault.components:
+        await fault.equipment.processes.crash(fault.control, name)
+
+
+# Network faults
+
+
+def drop_packets(cgroups: Cgroups, kind: str, component: str) -> None:
+    """Attach the packet filters of a network fault to a component on this machine."""
+    match kind:
+        case "partition":
+            cgroups.isolate(component)
+        case "one-way":
+            cgroups.isolate(component, [PacketDirection.OUT])
+        case _:
+            cgroups.lose(component, LOSS_SHARE)
+
+
+def _own_filters(fault: Injection) -> Cgroups:
+    assert fault.equipment.cgroups is not None
+    filters = fault.equipment.cgroups.branch()
+    fault.cleanup.callback(filters.close)
+    return filters
+
+
+async def _filter_packets(kind: str, fault: Injection) -> None:
+    cluster = fault.equipment.cluster
+    for name in fault.components:
+        if cluster is None:
+            drop_packets(_own_filters(fault), kind, name)
+        else:
+            fault.cleanup.push_async_callback(cluster.heal, name, id(fault))
+            await cluster.drop(kind, name, id(fault))
+
+
+def _relays(fault: Injection) -> tuple[Relays, tuple[str, ...]]:
+    """Return the relays for a fault, and the names of the link ends that it hits."""
+    relays, ends = fault.equipment.relays, fault.components
+    if fault.site and fault.equipment.places is not None:
+        relays, ends = fault.equipment.places.relays, (fault.site,)
+    assert relays is not None
+    for end in ends:
+        if not relays.has_link(end):
+            raise BenchError(f"no link of '{end}' has a relay")
+    fault.cleanup.callback(relays.heal, fault)
+    return relays, ends
+
+
+async def _degrade_links(conditions: LinkConditions, fault: Injection) -> None:
+    if fault.tool is Tool.FILTER:
+        await _filter_packets(fault.kind, fault)
+        return
+    relays, ends = _relays(fault)
+    for end in ends:
+        relays.worsen(end, conditions, fault)
+
+
+async def _drop_outgoing(fault: Injection) -> None:
+    if fault.tool is Tool.FILTER:
+        await _filter_packets(fault.kind, fault)
+        return
+    relays, ends = _relays(fault)
+    for end in ends:
+        relays.silence(end, fault)
+
+
+async def _partition(fault: Injection) -> None:
+    if fault.tool is Tool.FILTER:
+        await _filter_packets(fault.kind, fault)
+    else:
+        await _split(fault)
+
+
+async def _split(fault: Injection) -> None:
+    """Cut the links between the components and all others. Clients reach both sides."""
+    if fault.tool is Tool.RELAY:
+        relays, ends = _relays(fault)
+        if not relays.split(set(ends), fault):
+            raise BenchError("no link leads from these components to any other")
+        return
+    ports: dict[str, set[int]] = {}
+    for link in fault.links:
+        ports.setdefault(link.target, set()).add(int(link.address.rpartition(":")[2]))
+    filters = _own_filters(fault)
+    sides = (set(fault.components), ports.keys() - fault.components)
+    for here, there in (sides, sides[::-1]):
+        remote = sorted(port for name in there for port in ports.get(name, ()))
+        for name in sorted(here):
+            filters.cut(name, remote)
+
+
+# Disk and clock faults
+
+DeviceFault = Callable[[Injection, str, AsyncExitStack], Awaitable[None]]
+
+
+async def _break_device(apply: DeviceFault, fault: Injection) -> None:
+    """Apply a fault that overlapping faults of the same kind must share, because a
+    component has only one disk and one clock. The fault may make the component exit.
+    """
+    _revive_afterwards(fault)
+    for name in fault.components:
+        shared = fault.equipment.shared[fault.kind, name]
+        await shared.acquire(partial(apply, fault, name))
+        fault.cleanup.push_async_callback(shared.release)
+        fault.affected.append(name)
+
+
+async def _fill_disk(fault: Injection, name: str, cleanup: AsyncExitStack) -> None:
+    if (disk := fault.equipment.disks.get(name)) is None:
+        raise BenchError(f"'{name}' has no small disk")
+    cleanup.callback(disk.free)
+    await _follow(fault, name, cleanup, lambda _: asyncio.to_thread(disk.fill))
+
+
+async def _fail_fsync(fault: Injection, name: str, cleanup: AsyncExitStack) -> None:
+    async def attach(pids: Sequence[int]) -> None:
+        cleanup.push_async_callback((await FsyncErrors.under(pids)).mend)
+
+    await _follow(fault, name, cleanup, attach)
+
+
+async def _offset_clock(fault: Injection, name: str, cleanup: AsyncExitStack) -> None:
+    clocks = fault.equipment.clocks
+    assert clocks is not None
+
+    async def shift(pids: Sequence[int]) -> None:
+        clocks.set_wrong(await asyncio.to_thread(family_of, pids), CLOCK_OFFSET_S, name)
+
+    cleanup.callback(clocks.set_wrong, (), 0.0, name)
+    # A program that the component starts later does not inherit the offset.
+    await _follow(fault, name, cleanup, shift, lambda state: (state.pid, state.pids))
+
+
+async def _follow(
+    fault: Injection,
+    name: str,
+    cleanup: AsyncExitStack,
+    apply: Callable[[Sequence[int]], Awaitable[object]],
+    identity: Callable[[ComponentState], Hashable] = lambda state: state.pid,
+) -> None:
+    """Call `apply` with a component's process ids, and again whenever its `identity`
+    changes. A restart would otherwise end the fault.
+    """
+    control = Control(fault.control.path)
+    cleanup.push_async_callback(control.close)
+
+    async def apply_now() -> Hashable:
+        state = await state_of(control, name, sampled=True)
+        if state.pid is not None:
+            await apply(state.pids)
+        return identity(state)
+
+    async def follow(applied: Hashable) -> None:
+        while control.path.exists():
+            await asyncio.sleep(POLL_S)
+            # A process can exit at any moment. The next poll then tries again.
+            with suppress(BenchError):
+                if identity(await state_of(control, name)) != applied:
+                    applied = await apply_now()
+
+    cleanup.push_async_callback(_cancel, asyncio.create_task(follow(await apply_now())))
+
+
+async def _cancel(task: asyncio.Task[None]) -> None:
+    task.cancel()
+    await asyncio.wait({task})
+    if not task.cancelled():
+        task.result()
+
+
+EFFECTS: dict[str, Callable[[Injection], Awaitable[None]]] = {
+    MACHINE_LOSS: _lose_machine,
+    "kill": partial(_stop, Hold.KILL),
+    "crash": _crash,
+    "pause": partial(_stop, Hold.FREEZE),
+    "partition": _partition,
+    "split": _split,
+    "one-way": _drop_outgoing,
+    "loss": partial(_degrade_links, LinkConditions(loss_share=LOSS_SHARE)),
+    "delay": partial(_degrade_links, LinkConditions(delay_s=DELAY_S)),
+    "disk-full": partial(_break_device, _fill_disk),
+    "fsync-error": partial(_break_device, _fail_fsync),
+    "clock-offset": partial(_break_device, _offset_clock),
+}

@@ -1,0 +1,227 @@
+"""The fault-injection tools of one target, and the state that its faults share.
+
+`Launcher` sets up the cgroups, relays, small disks and adjustable clocks before the
+target starts.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Protocol
+
+from chandlery.bench.faults.cgroups import Cgroups
+from chandlery.bench.faults.devices import Clocks, SmallDisk
+from chandlery.bench.faults.processes import ProcessHolds
+from chandlery.bench.results.descriptor import Link
+from chandlery.bench.results.folder import PACKETS, RELAY
+from chandlery.common.ports import LOOPBACK
+from chandlery.common.relay import FAIR, Find, LinkConditions, TcpRelay
+
+if TYPE_CHECKING:
+    from chandlery.common.wires import Wires
+
+CUT = LinkConditions(cut=True)
+LinkFault = Callable[[str, str], tuple[LinkConditions, LinkConditions] | None]
+"""A function that returns a link's conditions in each direction under a fault, or None
+if the fault does not affect the link.
+"""
+
+
+class Relays:
+    """The TCP proxies on a target's network links, and the faults that they apply. If
+    `wires` is given, links between sites delay real packets instead of the byte stream.
+    """
+
+    method = RELAY
+
+    def __init__(self, wires: "Wires | None" = None) -> None:
+        self._wires = wires
+        if wires is not None:
+            self.method = PACKETS
+        self._by_link: dict[tuple[str, str], TcpRelay] = {}
+        self._faults: list[tuple[object, LinkFault]] = []
+
+    async def insert(
+        self,
+        source: str,
+        target: str,
+        host: str,
+        port: int,
+        find: Find | None = None,
+        *,
+        is_far: bool = True,
+    ) -> int:
+        """Create a TCP proxy for the link from `source` to `target`, and return the
+        proxy's port.
+
+        `find` is passed to `TcpRelay`. `is_far` marks a link between two geographic
+        sites. Only such links may use packet-level emulation.
+        """
+        make = self._wires.relay if self._wires is not None and is_far else TcpRelay
+        relay = make(f"{source}>{target}", host, port, find)
+        await relay.start()
+        self._by_link[source, target] = relay
+        return relay.port
+
+    def dialled(self, links: Sequence[Link]) -> tuple[Link, ...]:
+        """Return the links with each address replaced by that of its TCP proxy."""
+        relays = (self._by_link[link.source, link.target] for link in links)
+        return tuple(
+            replace(link, address=f"{LOOPBACK}:{relay.port}")
+            for link, relay in zip(links, relays, strict=True)
+        )
+
+    def between(self, one: str, other: str) -> list[TcpRelay]:
+        """Return the TCP proxies between two components, in both directions."""
+        pairs = ((one, other), (other, one))
+        return [self._by_link[pair] for pair in pairs if pair in self._by_link]
+
+    def has_link(self, end: str) -> bool:
+        """Return whether any link of a component or site has a TCP proxy."""
+        return any(end in link for link in self._by_link)
+
+    def split(self, side: set[str], by: object = None) -> int:
+        """Partition the components in `side` from all other components, and return the
+        number of links cut.
+
+        `by` is a tag for this fault. Pass the same tag to `heal` to undo only this
+        fault.
+        """
+        return self._apply(
+            by, lambda *ends: (CUT, CUT) if len(side.intersection(ends)) == 1 else None
+        )
+
+    def silence(self, component: str, by: object = None) -> int:
+        """Drop everything that a component sends, but nothing that it receives."""
+        ways = {True: (CUT, FAIR), False: (FAIR, CUT)}
+        return self._apply(
+            by, lambda *ends: ways[ends[0] == component] if component in ends else None
+        )
+
+    def worsen(
+        self, component: str, conditions: LinkConditions, by: object = None
+    ) -> int:
+        """Apply delay or packet loss to all links of a component, both ways."""
+        return self._apply(
+            by, lambda *ends: (conditions, conditions) if component in ends else None
+        )
+
+    def lengthen(self, way_s: Callable[[str, str], float]) -> None:
+        """Set each link's base one-way delay, which is independent of faults."""
+        for link, relay in self._by_link.items():
+            relay.forth.way_s = relay.back.way_s = way_s(*link)
+
+    def heal(self, by: object = None) -> None:
+        """Undo the link faults that carry the tag `by`, or all link faults if `by` is
+        None.
+        """
+        self._faults = [one for one in self._faults if by not in (None, one[0])]
+        self._settle()
+
+    async def stop(self) -> None:
+        """Close all TCP proxies and emulated packet links."""
+        await asyncio.gather(*(relay.stop() for relay in self._by_link.values()))
+        if (wires := self._wires) is not None:
+            self._wires = None
+            await wires.close()
+
+    def _apply(self, by: object, fault: LinkFault) -> int:
+        self._faults.append((by, fault))
+        self._settle()
+        return sum(fault(*link) is not None for link in self._by_link)
+
+    def _settle(self) -> None:
+        """Update each link's conditions from all of its active faults."""
+        for link, relay in self._by_link.items():
+            found = [both for _, fault in self._faults if (both := fault(*link))]
+            forth, back = zip((FAIR, FAIR), *found, strict=True)
+            relay.forth.weather, relay.back.weather = _combined(forth), _combined(back)
+
+
+def _combined(faults: Sequence[LinkConditions]) -> LinkConditions:
+    return LinkConditions(
+        any(fault.cut for fault in faults),
+        max(fault.delay_s for fault in faults),
+        max(fault.loss_share for fault in faults),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Places:
+    """The geographic sites of a target, for faults that hit a whole site. It holds each
+    site's components and the TCP proxies between the sites.
+    """
+
+    relays: Relays
+    components: Mapping[str, Sequence[str]]
+    faults: list[tuple[str, str]] = field(default_factory=list)
+    """The active site faults, as pairs of fault kind and site name."""
+
+
+class ClusterFaults(Protocol):
+    """Injects network faults into components on other hosts. `fault` is a number
+    that identifies the fault.
+    """
+
+    host_of: Mapping[str, str]
+    can_filter: bool
+    """Whether every host of the target can drop packets."""
+
+    async def drop(self, kind: str, component: str, fault: int) -> None:
+        """Start dropping packets. Raises BenchError if a host does not allow it."""
+
+    async def heal(self, component: str, fault: int) -> None:
+        """Stop dropping packets."""
+
+
+class SharedEffect:
+    """An effect that the first of several faults applies, and the last one undoes."""
+
+    def __init__(self) -> None:
+        self._holders = 0
+        self._lock = asyncio.Lock()
+        self._cleanup = AsyncExitStack()
+
+    async def acquire(self, apply: Callable[[AsyncExitStack], Awaitable[None]]) -> None:
+        """Add a holder. For the first one, call `apply` with the cleanup stack."""
+        async with self._lock:
+            if not self._holders:
+                try:
+                    await apply(self._cleanup)
+                except BaseException:
+                    await self._cleanup.aclose()
+                    raise
+            self._holders += 1
+
+    async def release(self) -> None:
+        """Remove a holder, and undo the effect if it was the last."""
+        async with self._lock:
+            self._holders -= 1
+            if not self._holders:
+                await self._cleanup.aclose()
+
+
+@dataclass(slots=True)
+class Equipment:
+    """The fault-injection tools that were set up before the target started.
+
+    Network faults need `cgroups` (kernel packet filters) or `relays` (TCP proxies).
+    `places` is set if the target spans several geographic sites, and `cluster` is set
+    if its components run on other hosts.
+    """
+
+    relays: Relays | None = None
+    disks: dict[str, SmallDisk] = field(default_factory=dict)
+    clocks: Clocks | None = None
+    cgroups: Cgroups | None = None
+    places: Places | None = None
+    cluster: ClusterFaults | None = None
+    processes: ProcessHolds = field(default_factory=ProcessHolds)
+    shared: defaultdict[tuple[str, str], SharedEffect] = field(
+        default_factory=lambda: defaultdict(SharedEffect)
+    )
+    """The disk and clock faults, by kind and component."""
+    active: list[tuple[str, tuple[str, ...]]] = field(default_factory=list)
+    """The kind and the components of each fault that is in force."""

@@ -1,0 +1,139 @@
+"""Stops and restarts a target's processes on behalf of faults that may overlap.
+
+A component runs again only when the last fault that holds it has ended. Until then, a
+dead component stays dead, and a frozen one stays frozen. A kill of a frozen component
+therefore takes effect when the freeze ends, because it would break the silence.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from enum import Flag, auto
+
+from chandlery.bench.clients.control import ComponentState, Control, ControlError
+from chandlery.bench.errors import BenchError
+
+POLL_S = 0.1
+RUNNING_TIMEOUT_S = 90.0
+CRASH_RESTART_S = 1.0
+"""Seconds before a crashed process is restarted, as a service manager would do."""
+NO_RESTART = -1
+
+
+class RestartFailed(BenchError):
+    """A restart request failed or timed out. The component may still come up."""
+
+
+class Hold(Flag):
+    """What a fault does to the processes of a component."""
+
+    FREEZE = auto()
+    KILL = auto()
+
+
+class ProcessHolds:
+    """The faults that currently keep each component of one target from running."""
+
+    def __init__(self) -> None:
+        self._holds = defaultdict[str, list[Hold]](list)
+        self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self._kill_pending: set[str] = set()
+        self._crashed: set[str] = set()
+
+    def is_held(self, name: str) -> bool:
+        """Return whether a fault keeps the component from running."""
+        return bool(self._holds[name])
+
+    async def acquire(self, control: Control, name: str, hold: Hold) -> None:
+        """Freeze or kill a component until `release`. Raises BenchError."""
+        async with self._locks[name]:
+            state = await self._state_after_start(control, name)
+            if state == "running" or not self.is_held(name):
+                self._kill_pending.discard(name)
+                if Hold.FREEZE not in hold:
+                    await control.kill(name, NO_RESTART)
+                elif state in ("running", "paused"):
+                    await control.pause(name)
+                else:
+                    raise BenchError(f"'{name}' is not running")
+            self._holds[name].append(hold)
+            if Hold.KILL in hold:
+                self._kill_pending.add(name)
+
+    async def release(self, control: Control, name: str, hold: Hold) -> None:
+        """End one hold. A killed component stays dead until `revive`."""
+        async with self._locks[name]:
+            self._holds[name].remove(hold)
+            if any(Hold.FREEZE in other for other in self._holds[name]):
+                return
+            if (await state_of(control, name)).state == "paused":
+                if name in self._kill_pending:
+                    await control.kill(name, NO_RESTART)
+                else:
+                    await control.resume(name)
+            self._kill_pending.discard(name)
+
+    async def revive(self, control: Control, names: Iterable[str]) -> None:
+        """Restart those of the components that are dead and that no fault holds.
+        Raises RestartFailed after trying all of them.
+        """
+        errors = []
+        for name in names:
+            async with self._locks[name]:
+                try:
+                    is_dead = (await state_of(control, name)).state == "dead"
+                    if is_dead and not self.is_held(name):
+                        await control.restart(name)
+                except ControlError as error:
+                    errors.append(str(error))
+        if errors:
+            raise RestartFailed("; ".join(errors))
+
+    async def crash(self, control: Control, name: str) -> None:
+        """Crash a component. If a fault holds it, it restarts when that fault ends."""
+        async with self._locks[name]:
+            if self.is_held(name):
+                self._kill_pending.add(name)
+                return
+            await self._state_after_start(control, name)
+            await crash(control, name)
+            self._crashed.add(name)
+
+    async def _state_after_start(self, control: Control, name: str) -> str:
+        """Return a component's state once a restart in progress has finished. The
+        supervisor would ignore a pause until then.
+        """
+        transient = ("starting", "dead") if name in self._crashed else ("starting",)
+        self._crashed.discard(name)
+        state = (await state_of(control, name)).state
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RUNNING_TIMEOUT_S):
+                while state in transient:
+                    await asyncio.sleep(POLL_S)
+                    state = (await state_of(control, name)).state
+        return state
+
+
+async def state_of(
+    control: Control, name: str, sampled: bool = False
+) -> ComponentState:
+    """Return the state of one component, or raise BenchError."""
+    for state in await control.components(sampled):
+        if state.name == name:
+            return state
+    raise BenchError(f"the target has no component '{name[:40]}'")
+
+
+async def crash(control: Control, component: str) -> str:
+    """Kill a component's server process, and let it be restarted automatically.
+
+    A database is restarted by its cluster agent, and any other component by the
+    supervisor. Return a description of the restart for the report.
+    """
+    states = await control.components()
+    if any(s.name == component and s.role == "database" for s in states):
+        await control.request("kill", component=component, process="postgres")
+        return "its own machine starts it again"
+    await control.kill(component, CRASH_RESTART_S)
+    return f"started again after {CRASH_RESTART_S:g} s"

@@ -1,0 +1,225 @@
+"""Tests on real processes that each fault undoes only its own effect."""
+
+import asyncio
+import os
+import shutil
+import socket
+import sys
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from itertools import product
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from chandlery.bench.clients.control import ComponentState, Control
+from chandlery.bench.fault_kinds import Tool, kinds_using
+from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
+from chandlery.bench.faults.devices import Clocks, SmallDisk, no_clocks, no_disks
+from chandlery.bench.faults.effects import DELAY_S, EFFECTS, LOSS_SHARE
+from chandlery.bench.faults.equipment import Equipment, Places, Relays
+from chandlery.bench.faults.injector import KINDS, FaultInjector, NotRun
+from chandlery.bench.faults.processes import state_of
+from chandlery.bench.targets.launch import short_folder
+from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.processes.control import CONTROL_SOCKET
+from chandlery.common.relay import LinkConditions
+
+DEADLINE_S = 60
+DATAGRAMS = 40
+SYMPTOMS = {
+    "machine-loss": "paused",
+    "pause": "paused",
+    "kill": "dead",
+    **dict.fromkeys(("partition", "split", "one-way"), "cut"),
+}
+"""How a kind of fault shows, if not by its own name."""
+
+
+@dataclass
+class Target:
+    control: Control
+    equipment: Equipment
+    port: int
+    peer_port: int
+
+    def injector(self) -> FaultInjector:
+        ports = {"server": self.port, "peer": self.peer_port}
+        links = [SimpleNamespace(target=n, address=f":{p}") for n, p in ports.items()]
+        descriptor = cast("Any", SimpleNamespace(links=links))
+        return FaultInjector(self.control, descriptor, self.equipment)
+
+    async def begin(self, kind: str, where: str = "server") -> FaultInjector:
+        await (injector := self.injector()).begin(kind, where)
+        return injector
+
+    def supports(self, kind: str) -> bool:
+        with suppress(NotRun):
+            return bool(self.injector().method(kind))
+        return False
+
+    async def state(self) -> ComponentState:
+        return await state_of(self.control, "server")
+
+    async def symptoms(self) -> set[str]:
+        if (state := (await self.state()).state) != "running":
+            return {state}
+        try:
+            answers = self._answers()
+        except ConnectionRefusedError:
+            return {"starting"}
+        if not answers:
+            return {"cut"}
+        felt = {"loss": len(answers) < DATAGRAMS}
+        if self.equipment.relays is not None:
+            link = self.equipment.relays.between("server", "peer")[0].forth.weather
+            felt |= {"cut": link.cut, "delay": link.delay_s > 0}
+            felt["loss"] |= link.loss_share > 0
+        return {name for name in felt if felt[name]} | set(answers[-1].split())
+
+    def _answers(self) -> list[str]:
+        answers: list[str] = []
+        with socket.socket(type=socket.SOCK_DGRAM) as peer, suppress(TimeoutError):
+            peer.bind((LOOPBACK, self.peer_port))
+            peer.connect((LOOPBACK, self.port))
+            peer.settimeout(0.1)
+            for _ in range(DATAGRAMS):
+                peer.send(str(time.time() - time.monotonic()).encode())
+            while len(answers) < DATAGRAMS:
+                answers.append(peer.recv(99).decode())
+        return answers
+
+    async def expect(self, symptoms: set[str], context: object = "") -> None:
+        deadline = time.monotonic() + DEADLINE_S
+        while (seen := await self.symptoms()) != symptoms:
+            assert time.monotonic() < deadline, (context, seen)
+            await asyncio.sleep(0.02)
+
+
+@pytest.fixture(params=["relay"])
+async def target(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Target]:
+    """Run the probe target with all the equipment that this machine allows."""
+    if request.param == "kernel" and (reason := no_cgroups()):
+        pytest.skip(reason)
+    monkeypatch.setattr("chandlery.bench.faults.devices.SIZE_MB", 1)
+    monkeypatch.setattr("chandlery.bench.faults.processes.CRASH_RESTART_S", 0.05)
+    folder, equipment, ports = short_folder("probe-"), Equipment(), free_ports(2)
+    async with AsyncExitStack() as stack:
+        stack.callback(shutil.rmtree, folder)
+        (folder / "disk").mkdir()
+        if request.param == "kernel":
+            equipment.cgroups = stack.enter_context(Cgroups.claim())
+            (equipment.cgroups.folder / "peer").mkdir()
+        else:
+            equipment.relays = Relays()
+            stack.push_async_callback(equipment.relays.stop)
+            await equipment.relays.insert("server", "peer", LOOPBACK, ports[1])
+        if no_disks() is None:
+            equipment.disks["server"] = SmallDisk.under(folder / "disk")
+            stack.callback(equipment.disks["server"].remove)
+        equipment.clocks = None if no_clocks() else Clocks(folder)
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "tests.bench.faults.probe_target"),
+            *(folder, str(ports[0])),
+            env=os.environ | (equipment.clocks.environment if equipment.clocks else {}),
+            stdout=asyncio.subprocess.PIPE,
+        )
+        stack.push_async_callback(process.communicate)
+        stack.callback(process.terminate)
+        assert process.stdout is not None
+        assert await process.stdout.readline()
+        control = Control(folder / CONTROL_SOCKET)
+        stack.push_async_callback(control.close)
+        running = Target(control, equipment, *ports)
+        await running.expect(set())
+        yield running
+
+
+def test_every_kind_in_the_table_has_an_effect() -> None:
+    assert set(EFFECTS) == set(KINDS)
+
+
+@pytest.mark.parametrize(
+    ("target", "longer_first"),
+    [
+        ("relay", True),
+        pytest.param("relay", False, marks=pytest.mark.long),
+        pytest.param("kernel", True, marks=pytest.mark.long),
+    ],
+    indirect=["target"],
+)
+async def test_longer_fault_of_every_pair_outlasts_the_shorter(
+    target: Target, longer_first: bool
+) -> None:
+    kinds = [kind for kind in KINDS if target.supports(kind)]
+    assert set(kinds_using(Tool.SUPERVISOR, Tool.FREEZE, Tool.FILTER)) <= set(kinds)
+    lasting = [kind for kind in kinds if kind != "crash"]
+    for pair in product(lasting, kinds):
+        order = slice(None, None, 1 if longer_first else -1)
+        longer, shorter = [await target.begin(kind) for kind in pair[order]][order]
+        await shorter.end()
+        symptom = SYMPTOMS.get(pair[0], pair[0])
+        if symptom == "paused" and pair[1] == "kill" and not longer_first:
+            symptom = "dead"  # A dead component is not started just to be frozen.
+        await target.expect({symptom}, pair)
+        await longer.end()
+        await target.expect(set(), pair)
+
+
+async def test_delay_and_loss_on_one_link_apply_together(target: Target) -> None:
+    await target.begin("delay")
+    await target.begin("loss")
+    assert target.equipment.relays is not None
+    (link,) = target.equipment.relays.between("server", "peer")
+    assert link.back.weather == LinkConditions(False, DELAY_S, LOSS_SHARE)
+
+
+@pytest.mark.parametrize("target", ["relay", "kernel"], indirect=True)
+async def test_lost_machine_is_silent_and_then_restarts(target: Target) -> None:
+    address, before = (LOOPBACK, target.port), await target.state()
+    with socket.create_connection(address, DEADLINE_S) as established:
+        fault = await target.begin("machine-loss")
+        established.settimeout(0.3)
+        established.sendall(b"?")
+        with pytest.raises(TimeoutError):
+            established.recv(1)
+        with pytest.raises(TimeoutError), socket.create_connection(address, 0.3) as new:  # noqa: PT012
+            assert target.equipment.cgroups is None, "packet filters drop the handshake"
+            new.recv(1)
+    await fault.end()
+    await target.expect(set())
+    assert (await target.state()).pid != before.pid
+
+
+async def test_kill_refuses_connections_and_pause_keeps_the_process(
+    target: Target,
+) -> None:
+    fault = await target.begin("kill")
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((LOOPBACK, target.port))
+    await fault.end()
+    before = await target.state()
+    await (await target.begin("pause")).end()
+    assert (await target.state()).pid == before.pid
+
+
+async def test_end_of_site_fault_leaves_component_fault_in_force(
+    target: Target,
+) -> None:
+    target.equipment.places = Places(Relays(), {"tokyo": ["server"]})
+    longer = await target.begin("pause")
+    await (await target.begin("machine-loss", "tokyo")).end()
+    assert await target.symptoms() == {"paused"}
+    await longer.end()
+    assert (await target.state()).restarts == 1
+
+
+async def test_partly_injected_fault_is_undone(target: Target) -> None:
+    with pytest.raises(NotRun, match="no component 'missing'"):
+        await target.begin("pause", "server+missing")
+    await target.expect(set())
