@@ -28,8 +28,9 @@ from chandlery.common.settings import Fields, Form, Limit, OneOf, Within
 
 PREFIX = "CHANDLERY_"
 VARIABLES = {
-    "ENDPOINT": "The default node URL of commands such as `status`, `trace` and "
-    "`shop`. Unlike an argument, it is not visible to other users of the machine.",
+    "ENDPOINT": "The default node, as a URL or directory, of commands such as "
+    "`status`, `validators` and `shop`. Unlike an argument, it is not visible to other "
+    "users of the machine.",
     "PASSWORD": "The password of key files, instead of a prompt or a password file.",
     "DEBUG": "If not empty, errors are printed with their traceback.",
     "INTERPRETED": "If not empty, the node runs from source even if it is compiled.",

@@ -14,6 +14,21 @@ if TYPE_CHECKING:
     from chandlery.node.primitives.types import Address, Hash32
 
 
+def add_node_argument(parser: argparse.ArgumentParser) -> None:
+    """Add the node to query, as a positional argument `url` or as `--rpc`."""
+    from chandlery.common.node_urls import URL_HELP
+
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("url", nargs="?", metavar="URL|DIR", help=URL_HELP)
+    either.add_argument("--rpc", metavar="URL|DIR", help="the same, as an option")
+
+
+def node_argument(arguments: argparse.Namespace) -> str | None:
+    """Return the value of the argument that `add_node_argument` added."""
+    text: str | None = arguments.rpc if arguments.url is None else arguments.url
+    return text
+
+
 def add_trust(parser: argparse.ArgumentParser) -> None:
     """Add the options that tell a command what to trust when it verifies proofs.
 

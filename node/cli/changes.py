@@ -20,6 +20,7 @@ from chandlery.common.commands import (
     print_table,
 )
 from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.node_urls import rpc_url
 from chandlery.node.app.diagnosis import difference, left_behind, loss
 from chandlery.node.chain.changes import (
     CHANGES_CONTRACT,
@@ -29,9 +30,10 @@ from chandlery.node.chain.changes import (
     SINCE_WIRE,
     Change,
 )
-from chandlery.node.cli.arguments import flag_of
-from chandlery.node.cli.status import DEFAULT_URL, URL_HELP, network_status
-from chandlery.node.cli.validators import add_sender, data_of, send, words_of
+from chandlery.node.cli.arguments import add_node_argument, flag_of, node_argument
+from chandlery.node.cli.status import network_status
+from chandlery.node.cli.validators import add_sender
+from chandlery.node.networks.voting import data_of, send, words_of
 
 if TYPE_CHECKING:
     from chandlery.node.networks.calibration import Calibration
@@ -69,7 +71,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "list",
         help="show the current settings, scheduled changes and open proposals",
     )
-    listing.add_argument("url", nargs="?", default=DEFAULT_URL, help=f"{URL_HELP}")
+    add_node_argument(listing)
     add_json_flag(listing)
     listing.set_defaults(run=run_list)
     propose = actions.add_parser(
@@ -120,6 +122,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def run_list(arguments: argparse.Namespace) -> int:
     """Print the current settings, the scheduled change and the open proposals."""
+    arguments.url = rpc_url(node_argument(arguments))
     status = _status(arguments.url)
     coming = status["next_settings"]
     proposals = [
@@ -183,6 +186,7 @@ def _print_releases(status: dict[str, Any], coming: dict[str, Any] | None) -> No
 
 def run_propose(arguments: argparse.Namespace) -> int:
     """Propose new settings by voting for them."""
+    arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     status = _status(arguments.rpc)
     given = {name: getattr(arguments, name) for name in (*SETTINGS, "fork")}
     named = {name: value for name, value in given.items() if value is not None}
@@ -203,6 +207,7 @@ def run_propose(arguments: argparse.Namespace) -> int:
 
 def run_vote(arguments: argparse.Namespace) -> int:
     """Vote for another validator's open proposal."""
+    arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     status = _status(arguments.rpc)
     height, head = arguments.height, status["head"]["height"]
     wanted = [
@@ -225,6 +230,7 @@ def run_vote(arguments: argparse.Namespace) -> int:
 
 def run_withdraw(arguments: argparse.Namespace) -> int:
     """Vote to keep the current settings."""
+    arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     if not _is_deployed(arguments.rpc):
         raise CommandError("nobody has proposed a change", Exit.CHECK_FAILED)
     return _send(arguments, NO_CHANGE, "keep the current settings")

@@ -3,7 +3,6 @@ diagnoses its problems.
 """
 
 import argparse
-import os
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Any
@@ -15,8 +14,8 @@ from chandlery.common.commands import (
     print_json,
     print_table,
 )
-from chandlery.common.endpoints import VARIABLE
 from chandlery.common.jsonrpc import NoAnswer, call
+from chandlery.common.node_urls import folder_of, is_node, named_node
 from chandlery.node.app.diagnosis import (
     LOOK,
     countdown,
@@ -26,35 +25,26 @@ from chandlery.node.app.diagnosis import (
     own_findings,
     remarks,
 )
+from chandlery.node.cli.arguments import add_node_argument, node_argument
 
 if TYPE_CHECKING:
     from chandlery.node.networks.layout import NodePlace
 
 
-DEFAULT_URL = os.environ.get(VARIABLE) or "http://127.0.0.1:8545"
-URL_HELP = f"a node's JSON-RPC URL (default: {VARIABLE}, or http://127.0.0.1:8545)"
-"""The help text for a node URL argument. It names the environment variable but not its
-value, because the URL may contain a secret.
-"""
 PARTS = {"head": dict, "consensus": dict, "pool": dict, "validators": list}
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery status`."""
     parser.description = "Show a node's height, consensus round, peers and pool."
-    parser.add_argument(
-        "url",
-        nargs="?",
-        default=DEFAULT_URL,
-        metavar="URL|DIR",
-        help=f"the directory of a local network or node, or {URL_HELP}",
-    )
+    add_node_argument(parser)
     add_json_flag(parser)
     parser.set_defaults(run=run)
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the status of a node, or a table of a local network's nodes."""
+    arguments.url = named_node(node_argument(arguments))
     folder = folder_of(arguments.url)
     if folder is not None:
         if not is_node(folder):
@@ -84,25 +74,6 @@ def run(arguments: argparse.Namespace) -> int:
         ],
     )
     return 0
-
-
-def folder_of(text: str) -> Path | None:
-    """Return the directory that an argument names, or None if it is a URL.
-
-    Raises CommandError if it looks like a path but no such directory exists.
-    """
-    if Path(text).is_dir():
-        return Path(text)
-    if text.startswith(("/", "./", "../", "~")) or ":" not in text:
-        raise CommandError(
-            "there is no such folder; a node's URL has the form http://HOST:PORT"
-        )
-    return None
-
-
-def is_node(folder: Path) -> bool:
-    """Return whether a directory holds a single node, as opposed to a local network."""
-    return (folder / "node.toml").exists()
 
 
 def places_of(folder: Path) -> "list[NodePlace]":
@@ -177,19 +148,14 @@ def configure_doctor(parser: argparse.ArgumentParser) -> None:
         "Diagnose a node or network, and suggest how to fix each problem.\n"
         "The exit code is 1 if there is a problem."
     )
-    parser.add_argument(
-        "url",
-        nargs="?",
-        default=DEFAULT_URL,
-        metavar="URL|DIR",
-        help=f"the directory of a local network or node, or {URL_HELP}",
-    )
+    add_node_argument(parser)
     add_json_flag(parser)
     parser.set_defaults(run=run_doctor)
 
 
 def run_doctor(arguments: argparse.Namespace) -> int:
     """Print the diagnosis. The exit code is 1 if there is a problem."""
+    arguments.url = named_node(node_argument(arguments))
     folder = folder_of(arguments.url)
     if folder is not None:
         faults, notes = _examine(folder)

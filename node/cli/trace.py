@@ -17,8 +17,8 @@ from typing import Any
 
 from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
 from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.node_urls import URL_HELP, rpc_url
 from chandlery.common.showing import shown_url
-from chandlery.node.cli.status import DEFAULT_URL, URL_HELP
 
 HASH = re.compile(r"(?:0[xX])?([0-9a-fA-F]{64})")
 TIMEOUT_S = 120.0
@@ -43,7 +43,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "hash", metavar="HASH", help="the hash of a transaction that is in a block"
     )
-    parser.add_argument("--url", default=DEFAULT_URL, help=f"{URL_HELP}")
+    parser.add_argument("--rpc", "--url", dest="url", metavar="URL|DIR", help=URL_HELP)
     parser.add_argument(
         "--sources",
         action="append",
@@ -61,7 +61,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Print the transaction's call tree."""
     from chandlery.node.devchain.sources.project import Sources
 
-    url, sources = arguments.url, Sources.read(arguments.sources)
+    url, sources = rpc_url(arguments.url), Sources.read(arguments.sources)
     found = HASH.fullmatch(arguments.hash.strip())
     if found is None:
         raise CommandError("a transaction hash must be 0x and 64 hexadecimal digits")

@@ -10,7 +10,6 @@ import argparse
 import re
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,149 +21,14 @@ from chandlery.common.commands import (
     print_table,
 )
 from chandlery.common.documents import did_you_mean
-from chandlery.common.endpoints import url_here
+from chandlery.common.endpoints import VARIABLE, url_here
 from chandlery.common.jsonrpc import NoAnswer, RpcAnswerError, call
-from chandlery.common.timing import wait_until
+from chandlery.common.node_urls import NODE_HELP, rpc_url
 from chandlery.node.app.reachability import hindrance, reaches_itself
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
-from chandlery.node.cli.arguments import account
-from chandlery.node.cli.status import DEFAULT_URL, URL_HELP
-from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.cli.arguments import account, add_node_argument, node_argument
+from chandlery.node.networks.voting import GAS, Ballots, data_of, send
 from chandlery.node.primitives.types import Address
-
-TO = "0x" + VALIDATOR_CONTRACT.hex()
-WORD = 64
-
-
-class Ballots:
-    """Reads the candidates and votes from the validator contract at one block."""
-
-    def __init__(self, url: str, block: str) -> None:
-        self._url, self._block = url, block
-
-    def candidates(self) -> list[str]:
-        """Return the proposed validators that still need votes, or that have not yet
-        accepted their election.
-        """
-        words = words_of(self._call(data_of("get_candidates()")))
-        return ["0x" + word[-40:] for word in words[2:]]
-
-    def count(self, subject: str) -> int:
-        """Return the number of votes to add a candidate, or to remove a validator."""
-        return int(self._call(data_of("votes_on(address)", subject)), 16)
-
-    def quorum(self) -> int:
-        """Return the number of votes that a decision needs."""
-        return int(self._call(data_of("quorum()")), 16)
-
-    def voters(self, subject: str, members: Sequence[str]) -> list[str]:
-        """Return the validators that have voted to add the candidate `subject`, or to
-        remove `subject` if it is a validator.
-        """
-        if not self.count(subject):
-            return []
-        verb = "vote_against" if subject in members else "vote_for"
-        data = data_of(f"{verb}(address)", subject)
-        return [member for member in members if self._has_voted(member, data)]
-
-    def _has_voted(self, member: str, data: str) -> bool:
-        """Return whether a validator has already voted.
-
-        The contract has no list of voters. This method therefore simulates the vote,
-        and checks whether the contract rejects it as a duplicate.
-        """
-        try:
-            self._call(data, member)
-        except RpcAnswerError as refusal:
-            return "already voted" in str(refusal)
-        return False
-
-    def _call(self, data: str, sender: str | None = None) -> str:
-        transaction = {"to": TO, "data": data} | ({"from": sender} if sender else {})
-        return str(call(self._url, "eth_call", transaction, self._block))
-
-
-def data_of(signature: str, address: str | None = None) -> str:
-    """Return the call data for a function that takes one address or no arguments."""
-    selector = "0x" + keccak256(signature.encode())[:4].hex()
-    if address is None:
-        return selector
-    return selector + address.removeprefix("0x").rjust(WORD, "0")
-
-
-def words_of(data: str) -> list[str]:
-    """Split a call's result into 32-byte words, each as hex digits."""
-    digits = data.removeprefix("0x")
-    return [digits[at : at + WORD] for at in range(0, len(digits), WORD)]
-
-
-GAS = 500_000
-RECEIPT_TIMEOUT_S = 60.0
-RECEIPT_POLL_S = 0.2
-
-
-def send(
-    url: str, node: Path, to: Address, data: bytes, wei: int = 0, gas: int = GAS
-) -> dict[str, Any]:
-    """Send a transaction signed with a node's key, and return its final receipt.
-
-    Raises CommandError, which includes the reason if the contract reverts.
-    """
-    from eth_account import Account
-
-    from chandlery.node.primitives.keccak import to_checksum_address
-    from chandlery.node.storage.keystore import load_node_key
-
-    key = load_node_key(node)
-    sender = to_checksum_address(key.address)
-    asked = {
-        "from": sender,
-        "to": to_checksum_address(to),
-        "data": "0x" + data.hex(),
-        "value": hex(wei),
-    }
-    # Simulate the transaction first. If it would revert, this call raises an error with
-    # the reason.
-    call(url, "eth_call", asked, "latest")
-    tip = int(call(url, "eth_maxPriorityFeePerGas"), 16)
-    transaction = {
-        **asked,
-        "nonce": int(call(url, "eth_getTransactionCount", sender, "pending"), 16),
-        "chainId": int(call(url, "eth_chainId"), 16),
-        "gas": gas,
-        "maxPriorityFeePerGas": tip,
-        "maxFeePerGas": 2 * int(call(url, "eth_gasPrice"), 16),
-    }
-    signed = Account.sign_transaction(transaction, key.secret)
-    sent = call(url, "eth_sendRawTransaction", signed.raw_transaction.to_0x_hex())
-    return _wait(url, sent, asked)
-
-
-def _wait(url: str, transaction: str, asked: dict[str, Any]) -> dict[str, Any]:
-    try:
-        receipt: dict[str, Any] = wait_until(
-            lambda: call(url, "eth_getTransactionReceipt", transaction),
-            "the receipt",
-            RECEIPT_TIMEOUT_S,
-            RECEIPT_POLL_S,
-        )
-    except TimeoutError:
-        raise CommandError(
-            f"{transaction} is not final after {RECEIPT_TIMEOUT_S:.0f} s: run "
-            "`chandlery doctor` to check that there is a quorum",
-            Exit.CHECK_FAILED,
-        ) from None
-    if receipt["status"] != "0x1":
-        # The transaction reverted, but a receipt holds no revert reason. Repeat the
-        # transaction with `eth_call`, so that the node reports the reason as an error.
-        call(url, "eth_call", asked, "latest")
-        raise CommandError(
-            "the contract rejected the vote, because another vote came first in the "
-            "same block; check the votes and try again",
-            Exit.CHECK_FAILED,
-        )
-    return receipt
-
 
 ENDOWED_VOTES = 100
 POLL_S = 0.2
@@ -192,7 +56,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     listing = actions.add_parser(
         "list", help="list the validators and candidates, with their votes"
     )
-    listing.add_argument("url", nargs="?", default=DEFAULT_URL, help=f"{URL_HELP}")
+    add_node_argument(listing)
     listing.add_argument(
         "--block",
         default="latest",
@@ -231,12 +95,17 @@ def add_sender(action: argparse.ArgumentParser) -> None:
         required=True,
         help="the directory of the node whose key signs the transaction",
     )
-    action.add_argument("--rpc", default=DEFAULT_URL, metavar="URL", help=f"{URL_HELP}")
+    action.add_argument(
+        "--rpc",
+        metavar="URL|DIR",
+        help=f"{NODE_HELP} (default: {VARIABLE}, or the node of --node)",
+    )
     add_json_flag(action)
 
 
 def run_list(arguments: argparse.Namespace) -> int:
     """Print the validators and the candidates, with their votes."""
+    arguments.url = rpc_url(node_argument(arguments))
     members = call(
         arguments.url, "qbft_getValidatorsByBlockNumber", _block(arguments.block)
     )
@@ -320,6 +189,7 @@ def run_accept(arguments: argparse.Namespace) -> int:
     The command first waits until the candidate's node is ready to sign. A new validator
     that cannot sign could leave the chain without a quorum.
     """
+    arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     arguments.signature, arguments.address = "accept()", None
     deadline = time.monotonic() + READY_TIMEOUT_S
     told = ""
@@ -375,7 +245,11 @@ def _why_not_ready(arguments: argparse.Namespace) -> str:
         own = _own_status(arguments)
     except NoAnswer as error:
         return f"the node in {arguments.node} does not answer ({error})"
+    # `--rpc` may be the candidate's own node, so its peers' heights count too.
     height = call(arguments.rpc, "qbft_status")["head"]["height"]
+    members = {row.get("address") for row in own["validators"]}
+    peers = [peer for peer in own.get("peers", ()) if peer["address"] in members]
+    height = max([height, *(peer["height"] for peer in peers)])
     if own["head"]["height"] < height - BEHIND_MAX:
         return f"the node has {own['head']['height']} of {height} blocks"
     others = [row for row in own["validators"] if not row["self"]]
@@ -411,6 +285,7 @@ def run_vote(arguments: argparse.Namespace) -> int:
     """Send a vote to the validator contract, and wait until the transaction is
     final.
     """
+    arguments.rpc = rpc_url(arguments.rpc, arguments.node)
     address = arguments.address and "0x" + account(arguments.address).hex()
     if arguments.signature == VOTES["drop"][0]:
         _retract_own_vote(arguments, address)

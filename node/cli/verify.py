@@ -113,11 +113,13 @@ def configure_gateway(parser: argparse.ArgumentParser) -> None:
     parser.description = "Run a local JSON-RPC endpoint that verifies nodes' responses."
     add_trust(parser)
     parser.add_argument(
+        "--rpc",
         "--node",
+        dest="node",
         action="append",
         required=True,
-        metavar="URL",
-        help="an upstream node's JSON-RPC URL (repeatable; the first is preferred)",
+        metavar="URL|DIR",
+        help="an upstream node's URL or directory (repeatable; the first is preferred)",
     )
     parser.add_argument(
         "--port",
@@ -130,12 +132,12 @@ def configure_gateway(parser: argparse.ArgumentParser) -> None:
 
 def run_gateway(arguments: argparse.Namespace) -> int:
     """Run the gateway until Ctrl-C."""
-    from chandlery.common.endpoints import endpoint_url
+    from chandlery.common.node_urls import rpc_url
     from chandlery.node.app.logs import configure_logging
     from chandlery.node.config import LogConfig
 
     genesis = trusted(arguments)
-    urls = [endpoint_url(url) for url in arguments.node]
+    urls = [rpc_url(url) for url in arguments.node]
     configure_logging(LogConfig())
     asyncio.run(_serve(genesis, urls, arguments.port))
     return 0

@@ -12,8 +12,8 @@ from chandlery.common.commands import CommandError
 from chandlery.common.jsonrpc import RpcAnswerError
 from chandlery.node.chain.changes import Change
 from chandlery.node.cli import changes
-from chandlery.node.cli import validators as transactions
 from chandlery.node.cli.main import main
+from chandlery.node.networks import voting
 from chandlery.node.networks.calibration import Calibration
 from tests.common.wording import mentions
 from tests.node.app.statuses import LATER, MEMBERS, well
@@ -160,9 +160,9 @@ def test_a_vote_that_the_contract_refused_is_told_with_its_reason(
             return {"status": "0x0"}
         raise CommandError("execution reverted: too soon")
 
-    monkeypatch.setattr(transactions, "call", call)
+    monkeypatch.setattr(voting, "call", call)
     with pytest.raises(CommandError, match="reverted: too soon"):
-        transactions._wait("", "0x1", {})
+        voting._wait("", "0x1", {})
 
 
 def test_the_list_tells_what_can_still_be_decided(
@@ -174,7 +174,7 @@ def test_the_list_tells_what_can_still_be_decided(
     over = Change.of_json({**LATER, "height": 5}).word
     wishes = {WORD: ["0xaa", "0xbb"], other: ["0xcc"], over: ["0xdd"]}
     show(monkeypatch, well(next_settings=LATER, rows={"0xbb": OLD}), wishes)
-    assert main(["changes", "list", "none"]) == 0
+    assert main(["changes", "list"]) == 0
     told = capsys.readouterr().out
     assert mentions(told, "block 50", "gas_limit 60000000", "30000000")
     assert mentions(told, "for block 60", "1 of 3 votes")
@@ -233,6 +233,6 @@ def test_the_list_tells_whom_a_proposed_fork_would_leave_behind(
     osaka = Change.of_json({**LATER, "fork": "osaka"}).word
     rows = {**NEW, "0xdd": {"wire_version": 4}}
     show(monkeypatch, well(rows=rows), {osaka: ["0xaa"]})
-    assert main(["changes", "list", "none"]) == 0
+    assert main(["changes", "list"]) == 0
     told = capsys.readouterr().out
     assert mentions(told, "would stop: 0xdd", "would continue")

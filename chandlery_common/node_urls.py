@@ -1,0 +1,101 @@
+"""Turns a node that a user named, by URL or directory, into its JSON-RPC URL.
+
+    url = rpc_url(arguments.rpc, arguments.node)
+
+The URL of a directory includes the node's token, so show it only with `shown_url`.
+"""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import quote
+
+from chandlery.common.commands import CommandError, Exit
+from chandlery.common.documents import Unreadable, read_toml
+from chandlery.common.endpoints import VARIABLE, endpoint_url, url_here
+from chandlery.common.jsonrpc import call
+from chandlery.common.ports import LOOPBACK
+from chandlery.common.settings import Fields
+from chandlery.common.showing import shown_url
+
+DEFAULT_PORT = 8545
+DEFAULT_URL = url_here(LOOPBACK, DEFAULT_PORT)
+NODE_HELP = "a node's JSON-RPC URL, or the directory of a node or local network"
+URL_HELP = f"{NODE_HELP} (default: {VARIABLE}, or {DEFAULT_URL})"
+PROBE_TIMEOUT_S = 2.0
+
+
+def named_node(text: str | None, own: Path | None = None) -> str:
+    """Return the first that exists of the user's argument, CHANDLERY_ENDPOINT, the
+    directory `own` of the node that the command acts for, and the default URL.
+    """
+    if text is not None:
+        return text
+    default = str(own) if own is not None and is_node(own) else DEFAULT_URL
+    return os.environ.get(VARIABLE) or default
+
+
+def rpc_url(text: str | None, own: Path | None = None) -> str:
+    """Return the URL of the node that `named_node` selects. A network's directory
+    stands for its node with the most blocks. Raises CommandError or Unreadable.
+    """
+    text = named_node(text, own)
+    folder = folder_of(text)
+    if folder is None:
+        return endpoint_url(text)
+    if is_node(folder):
+        return configured_url(folder)
+    nodes = sorted(filter(is_node, folder.glob("node[0-9]*")))
+    if not nodes:
+        raise CommandError(f"{folder} is not the directory of a node or local network")
+    return configured_url(max(nodes, key=_height))
+
+
+def _height(node: Path) -> int:
+    """Return a node's height, or -1 if it is damaged or does not respond."""
+    with suppress(CommandError, Unreadable):
+        url = configured_url(node)
+        return int(call(url, "eth_blockNumber", timeout_s=PROBE_TIMEOUT_S), 16)
+    return -1
+
+
+def configured_url(node: Path) -> str:
+    """Return the URL of the private port in a node's node.toml. Raises Unreadable."""
+    path = node / "node.toml"
+    rpc = Fields(read_toml(path).get("rpc", {}), f"{path}: rpc")
+    url = url_here(rpc.text("host", ""), rpc.integer("port", DEFAULT_PORT, 1, 65_535))
+    token = quote(str(rpc.take("token", "")), safe="")
+    return url.replace("://", f"://token:{token}@") if token else url
+
+
+def check_genesis(url: str, genesis_hash: str, owner: Path) -> None:
+    """Raise CommandError unless `url` serves the chain with this genesis hash, to which
+    the directory `owner` belongs. Call it before signing, because a signed transaction
+    is valid on every chain that has the same chain id.
+    """
+    block = call(url, "eth_getBlockByNumber", "0x0", False)
+    if not isinstance(block, dict) or block.get("hash") != genesis_hash:
+        raise CommandError(
+            f"{shown_url(url)} serves another chain than that of {owner} (genesis "
+            f"{genesis_hash}), so nothing was signed; check --rpc and {VARIABLE}",
+            Exit.REFUSED_FOR_SAFETY,
+        )
+
+
+def folder_of(text: str) -> Path | None:
+    """Return the directory that an argument names, or None if it is a URL.
+
+    Raises CommandError if it looks like a path but no such directory exists.
+    """
+    if os.path.isdir(text):
+        return Path(text)
+    if text.startswith(("/", "./", "../", "~")) or ":" not in text:
+        raise CommandError(
+            "there is no such folder; a node's URL has the form http://HOST:PORT"
+        )
+    return None
+
+
+def is_node(folder: Path) -> bool:
+    """Return whether a directory holds a single node, as opposed to a local network."""
+    return (folder / "node.toml").exists()

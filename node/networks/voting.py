@@ -1,0 +1,176 @@
+"""Reads the votes in the validator contract, and sends transactions that a node's key
+signs.
+"""
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.commands import (
+    CommandError,
+    Exit,
+)
+from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.node_urls import check_genesis
+from chandlery.common.timing import wait_until
+from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.types import Address
+
+TO = "0x" + VALIDATOR_CONTRACT.hex()
+WORD = 64
+
+
+class Ballots:
+    """Reads the candidates and votes from the validator contract at one block."""
+
+    def __init__(self, url: str, block: str) -> None:
+        self._url, self._block = url, block
+
+    def candidates(self) -> list[str]:
+        """Return the proposed validators that still need votes, or that have not yet
+        accepted their election.
+        """
+        words = words_of(self._call(data_of("get_candidates()")))
+        return ["0x" + word[-40:] for word in words[2:]]
+
+    def count(self, subject: str) -> int:
+        """Return the number of votes to add a candidate, or to remove a validator."""
+        return int(self._call(data_of("votes_on(address)", subject)), 16)
+
+    def quorum(self) -> int:
+        """Return the number of votes that a decision needs."""
+        return int(self._call(data_of("quorum()")), 16)
+
+    def voters(self, subject: str, members: Sequence[str]) -> list[str]:
+        """Return the validators that have voted to add the candidate `subject`, or to
+        remove `subject` if it is a validator.
+        """
+        if not self.count(subject):
+            return []
+        verb = "vote_against" if subject in members else "vote_for"
+        data = data_of(f"{verb}(address)", subject)
+        return [member for member in members if self._has_voted(member, data)]
+
+    def _has_voted(self, member: str, data: str) -> bool:
+        """Return whether a validator has already voted.
+
+        The contract has no list of voters. This method therefore simulates the vote,
+        and checks whether the contract rejects it as a duplicate.
+        """
+        try:
+            self._call(data, member)
+        except RpcAnswerError as refusal:
+            return "already voted" in str(refusal)
+        return False
+
+    def _call(self, data: str, sender: str | None = None) -> str:
+        transaction = {"to": TO, "data": data} | ({"from": sender} if sender else {})
+        return str(call(self._url, "eth_call", transaction, self._block))
+
+
+def data_of(signature: str, address: str | None = None) -> str:
+    """Return the call data for a function that takes one address or no arguments."""
+    selector = "0x" + keccak256(signature.encode())[:4].hex()
+    if address is None:
+        return selector
+    return selector + address.removeprefix("0x").rjust(WORD, "0")
+
+
+def words_of(data: str) -> list[str]:
+    """Split a call's result into 32-byte words, each as hex digits."""
+    digits = data.removeprefix("0x")
+    return [digits[at : at + WORD] for at in range(0, len(digits), WORD)]
+
+
+GAS = 500_000
+RECEIPT_TIMEOUT_S = 60.0
+RECEIPT_POLL_S = 0.2
+
+
+def send(
+    url: str, node: Path, to: Address, data: bytes, wei: int = 0, gas: int = GAS
+) -> dict[str, Any]:
+    """Send a transaction signed with a node's key, and return its final receipt.
+
+    Raises CommandError, which includes the reason if the contract reverts.
+    """
+    from eth_account import Account
+
+    from chandlery.node.primitives.keccak import to_checksum_address
+    from chandlery.node.storage.keystore import load_node_key
+
+    key = load_node_key(node)
+    chain_id, block_time_s = _check_chain(url, node)
+    sender = to_checksum_address(key.address)
+    asked = {
+        "from": sender,
+        "to": to_checksum_address(to),
+        "data": "0x" + data.hex(),
+        "value": hex(wei),
+    }
+    # Simulate the transaction first. If it would revert, this call raises an error with
+    # the reason.
+    call(url, "eth_call", asked, "latest")
+    tip = int(call(url, "eth_maxPriorityFeePerGas"), 16)
+    transaction = {
+        **asked,
+        "nonce": int(call(url, "eth_getTransactionCount", sender, "pending"), 16),
+        "chainId": chain_id,
+        "gas": gas,
+        "maxPriorityFeePerGas": tip,
+        "maxFeePerGas": 2 * int(call(url, "eth_gasPrice"), 16),
+    }
+    signed = Account.sign_transaction(transaction, key.secret)
+    sent = call(url, "eth_sendRawTransaction", signed.raw_transaction.to_0x_hex())
+    return _wait(url, sent, asked, RECEIPT_TIMEOUT_S + 2 * block_time_s)
+
+
+def _check_chain(url: str, node: Path) -> tuple[int, float]:
+    """Check that `url` serves the node's chain, and return that chain's id and minimum
+    block interval in seconds.
+    """
+    from chandlery.node.chain.genesis import load_genesis
+
+    if not (node / "genesis.json").exists() and not (node / "node.toml").exists():
+        print(
+            f"warning: {node} holds only a key; copy the network's genesis.json there "
+            "to have the chain checked before signing",
+            file=sys.stderr,
+        )
+        return int(call(url, "eth_chainId"), 16), 0.0
+    genesis = load_genesis(node)
+    check_genesis(url, "0x" + genesis.digest.hex(), node)
+    return genesis.chain_id, genesis.consensus.min_block_interval_ms / 1000
+
+
+def _wait(
+    url: str,
+    transaction: str,
+    asked: dict[str, Any],
+    within_s: float = RECEIPT_TIMEOUT_S,
+) -> dict[str, Any]:
+    try:
+        receipt: dict[str, Any] = wait_until(
+            lambda: call(url, "eth_getTransactionReceipt", transaction),
+            "the receipt",
+            within_s,
+            RECEIPT_POLL_S,
+        )
+    except TimeoutError:
+        raise CommandError(
+            f"{transaction} is not final after {within_s:.0f} s: run "
+            "`chandlery doctor` to check that there is a quorum",
+            Exit.CHECK_FAILED,
+        ) from None
+    if receipt["status"] != "0x1":
+        # The transaction reverted, but a receipt holds no revert reason. Repeat the
+        # transaction with `eth_call`, so that the node reports the reason as an error.
+        call(url, "eth_call", asked, "latest")
+        raise CommandError(
+            "the contract rejected the vote, because another vote came first in the "
+            "same block; check the votes and try again",
+            Exit.CHECK_FAILED,
+        )
+    return receipt
