@@ -31,9 +31,13 @@ log = logging.getLogger("chandlery")
 
 BLOCKS_WITHOUT_US = 2
 SETTLING_POLLS = 5
-"""Number of consecutive status polls for which a quorum of validators must stay
-connected. Only then are the validators' reported block heights trusted to be current.
+"""Number of consecutive status polls for which a validator must stay connected.
+Only then is its reported block height trusted to be current.
 Polls are one second apart, and peers report their height every two seconds.
+"""
+PROOF_POLLS = 10
+"""Number of status polls that a validator has to deliver the blocks that it claims.
+Only polls at which this node has caught up with a quorum are counted.
 """
 LOOK_S = 1.0
 WHY_SILENT = (
@@ -65,12 +69,15 @@ class LostLogRecovery:
 
     def __init__(self, own: Address) -> None:
         self._own = own
-        self._looks = 0
-        self._found: int | None = None
-        """The highest block height among this node and the connected validators. It is
-        recorded once, after a quorum has stayed connected for SETTLING_POLLS status
-        polls. Until then it is None.
+        self._polls: dict[Address, int] = {}
+        """The number of consecutive polls at which each validator was connected."""
+        self._floor: int | None = None
+        """This node's own height when the first claim was recorded."""
+        self._claims: dict[Address, int] = {}
+        """The lowest height that each other validator has reported after staying
+        connected for SETTLING_POLLS status polls.
         """
+        self._unproven_polls = 0
 
     def safe_height(self, status: ObservedStatus) -> int | None:
         """Return the block height above which this validator can safely sign, or None
@@ -79,22 +86,30 @@ class LostLogRecovery:
         The validator has lost its log of signed messages, so it must avoid every height
         at which it may have signed before.
         """
-        if self._found is None:
-            self._found = self._highest(status)
-        if self._found is None or status.is_syncing:
+        claims = self._settled_claims(status)
+        if not claims or status.is_syncing:
             return None
-        if status.height < self._found + BLOCKS_WITHOUT_US:
+        passed = sum(claim + BLOCKS_WITHOUT_US <= status.height for claim in claims)
+        if not passed or passed + 1 < quorum(len(status.validators)):
+            self._unproven_polls = 0
+            return None
+        self._unproven_polls += 1
+        if passed < len(claims) and self._unproven_polls <= PROOF_POLLS:
             return None
         return status.height + 1
 
-    def _highest(self, status: ObservedStatus) -> int | None:
+    def _settled_claims(self, status: ObservedStatus) -> list[int]:
+        """Record the validators' heights, and return those that count so far."""
         others = set(status.validators) - {self._own}
-        heights = [peer.height for peer in status.peers if peer.address in others]
+        heights = {p.address: p.height for p in status.peers if p.address in others}
         is_enough = len(heights) + 1 >= quorum(len(status.validators))
-        self._looks = self._looks + 1 if is_enough else 0
-        if self._looks < SETTLING_POLLS:
-            return None
-        return max([status.height, *heights])
+        self._polls = {peer: self._polls.get(peer, 0) + 1 for peer in heights}
+        for peer, height in heights.items():
+            if is_enough and self._polls[peer] >= SETTLING_POLLS:
+                self._floor = status.height if self._floor is None else self._floor
+                lowest = min(height, self._claims.get(peer, height))
+                self._claims[peer] = max(lowest, self._floor)
+        return [claim for peer, claim in self._claims.items() if peer in others]
 
 
 async def until_safe(driver: Driver, own: Address) -> int:
@@ -109,6 +124,8 @@ async def until_safe(driver: Driver, own: Address) -> int:
       quorum. So the node signed at most one height above the highest height that the
       connected quorum reports.
     - The function waits until the other validators have built blocks beyond that.
+    - Any quorum suffices. Higher claims by the remaining validators are waited for too,
+      but only for PROOF_POLLS, because they may be false.
 
     If the others cannot produce blocks without this validator, the wait never ends. An
     operator must then choose the height (`chandlery recover --above`).

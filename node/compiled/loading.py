@@ -35,8 +35,8 @@ MODULES_BY_PACKAGE = {
     "node.chain": "block validators",
     "node.consensus": "codec effects engine events height messages round_state safety "
     "timers",
-    "node.driver": "commits context driver heads loop measures pacing participation "
-    "peers ports proposals signatures transactions",
+    "node.driver": "commits context driver fetching heads loop measures pacing "
+    "participation peers ports proposals signatures sync transactions",
     "node.gossip": "catch_up gossip messages",
     "node.primitives": "secp256k1",
     "node.storage": "system",

@@ -30,7 +30,8 @@ model). This implementation differs from it as follows:
 6. The safety log (`safety`) prevents conflicting signatures even across a crash, which
    the model does not consider. A ROUND_CHANGE carries the prepared certificate from
    before the crash. A COMMIT is sent only after the block body is durable.
-7. A ROUND_CHANGE carries no block. The next proposer fetches the block by its digest.
+7. A ROUND_CHANGE carries no block. The next proposer fetches the block by its digest,
+   and leaves out a ROUND_CHANGE that would require a block that has not arrived.
 8. A quorum of COMMITs from any round finalizes a block, not only one from the current
    round. A node fetches and commits a decided block even if it did not vote for it.
 9. Round 0 begins when a transaction arrives or the empty block period ends. Its

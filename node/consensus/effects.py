@@ -118,7 +118,7 @@ class ValidateBlock:
     prepared: bool = False
     """Whether a quorum of validators sent PREPAREs for the block in an earlier round.
 
-    If so, the block's timestamp is not checked against the local clock. QBFT requires
+    If so, neither the local clock nor the execution time limit applies. QBFT requires
     the proposer to propose this same block again, so rejecting the block would stall
     the chain.
     """

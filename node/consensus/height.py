@@ -73,7 +73,7 @@ from chandlery.node.consensus.timers import (
     EngineConfig,
     block_halvings,
 )
-from chandlery.node.primitives.types import Address
+from chandlery.node.primitives.types import Address, Hash32
 
 
 def is_quorum(signed: Sequence[AnySigned], validators: ValidatorSet) -> bool:
@@ -131,6 +131,12 @@ def highest_prepared(
         if prepared_round is not None and prepared_round > highest_round:
             highest, highest_round = signed, prepared_round
     return highest
+
+
+def _prepared_round(change: RoundChangeMessage) -> int:
+    """Return the round of the reported prepared block, or -1 if there is none."""
+    prepared_round = change.signed.payload.prepared_round
+    return -1 if prepared_round is None else prepared_round
 
 
 def is_bound_to(message: ProposalMessage, parent: Header) -> bool:
@@ -450,18 +456,40 @@ class Rounds:
         changes = state.log.round_changes(state.round)
         if len(changes) < state.validators.quorum:
             return
-        signed = tuple(message.signed for message in changes)
-        highest = highest_prepared(signed)
-        if highest is None:
-            self._build(Justification(None, signed))
+        usable = self._usable(changes)
+        if len(usable) < state.validators.quorum:
+            self._request_prepared(changes)
             return
-        prepares = next(m.prepares for m in changes if m.signed is highest)
-        digest = highest.payload.prepared_digest
-        state.justification = Justification(digest, signed, prepares)
-        if digest in state.blocks:
+        signed = tuple(message.signed for message in usable)
+        highest = max(usable, key=_prepared_round)
+        digest = highest.signed.payload.prepared_digest
+        if digest is None:
+            self._build(Justification(None, signed))
+        else:
+            state.justification = Justification(digest, signed, highest.prepares)
             self._propose(state.blocks[digest], state.justification)
-        elif digest is not None:
-            self._out.emit(ObtainBlock(state.height, digest))
+
+    def _usable(self, changes: list[RoundChangeMessage]) -> list[RoundChangeMessage]:
+        """Return the ROUND_CHANGEs that do not require a block that this node lacks.
+
+        Any quorum of ROUND_CHANGEs justifies a PROPOSAL. A validator that reports a
+        prepared block and withholds it must not keep the others from forming one.
+        """
+        held = [m for m in changes if self._missing_block(m) is None]
+        highest = max(map(_prepared_round, held), default=-1)
+        return [m for m in changes if m in held or _prepared_round(m) < highest]
+
+    def _missing_block(self, change: RoundChangeMessage) -> Hash32 | None:
+        digest = change.signed.payload.prepared_digest
+        return None if digest is None or self._state.has_body(digest) else digest
+
+    def _request_prepared(self, changes: list[RoundChangeMessage]) -> None:
+        """Request each reported block that this node lacks, once per round."""
+        state = self._state
+        for digest in map(self._missing_block, changes):
+            if digest is not None and digest not in state.requested:
+                state.requested[digest] = None
+                self._out.emit(ObtainBlock(state.height, digest))
 
     def _build(self, justification: Justification) -> None:
         state = self._state
@@ -484,10 +512,16 @@ class Rounds:
         """Propose a block that was just fetched, if this round requires it. QBFT
         requires a proposer to propose the block that was prepared in an earlier round.
         """
-        justification = self._expected_justification()
-        if justification is not None and justification.digest == block.digest:
-            self._state.remember(block)
-            self._propose(block, justification)
+        state = self._state
+        if block.digest not in state.requested:
+            return
+        del state.requested[block.digest]
+        state.remember(block)
+        # Replace the unverified transaction hashes of any earlier PROPOSAL.
+        state.blocks[block.digest] = block
+        state.obtained[block.digest] = None
+        if state.phase is Phase.PROPOSAL:
+            self.propose_if_justified()
 
     def _expected_justification(self) -> Justification | None:
         """Return the ROUND_CHANGEs and PREPAREs to include in this node's upcoming
@@ -522,7 +556,8 @@ class Height:
             # The author is not a validator, so ignore the message. Do not penalize the
             # peer, because the author may have been a validator until recently.
             return
-        if signed.author == self._own:
+        # A peer's copy of this node's message may have altered attachments.
+        if signed.author == self._own and peer is None:
             self._keep_own(message)
         if state.phase is Phase.FINAL or not self._take(peer, message):
             return

@@ -340,6 +340,10 @@ class HeightState:
     """
     blocks: dict[Hash32, BlockReference] = field(default_factory=dict)
     valid: dict[Hash32, None] = field(default_factory=dict)
+    obtained: dict[Hash32, None] = field(default_factory=dict)
+    """The blocks in `blocks` whose bodies were fetched with ObtainBlock."""
+    requested: dict[Hash32, None] = field(default_factory=dict)
+    """The prepared blocks that were requested in this round and have not arrived."""
     own: dict[MessageCode, Message] = field(default_factory=dict)
     """This node's latest message of each type, kept for retransmission."""
     is_live: bool = False
@@ -378,6 +382,11 @@ class HeightState:
         self.accepted = None
         self.justification = None
         self.is_live = False
+        self.requested.clear()
+
+    def has_body(self, digest: Hash32) -> bool:
+        """Return whether this node has the whole block, and not only its header."""
+        return digest in self.valid or digest in self.obtained
 
     def remember(self, block: BlockReference) -> None:
         """Remember a proposed block. Above MAX_KNOWN_BLOCKS, evict the oldest block
@@ -394,6 +403,7 @@ class HeightState:
         oldest = next(digest for digest in self.blocks if digest not in needed)
         del self.blocks[oldest]
         self.valid.pop(oldest, None)
+        self.obtained.pop(oldest, None)
 
 
 class Relay:

@@ -26,7 +26,7 @@ from chandlery.node.driver.ports import (
     DiskFull,
 )
 from chandlery.node.execution.executor import BlockInvalid, Executor, UnknownState
-from chandlery.node.gossip.catch_up import CertifiedBlock, body_matches
+from chandlery.node.gossip.catch_up import CertifiedBlock
 from chandlery.node.primitives.types import Hash32
 
 log = logging.getLogger(__name__)
@@ -49,10 +49,6 @@ CHANGES_BITS = bits_of(CHANGES_CONTRACT)
 """The bits that are set in a block's logs bloom when the block contains a validator's
 vote to change the chain's settings.
 """
-
-
-class BodyForged(Exception):
-    """A peer sent transactions that do not match the header of a final block."""
 
 
 class Commits:
@@ -117,7 +113,7 @@ class Commits:
         """Execute and commit a block that was downloaded and verified by block sync.
 
         Do nothing if consensus has meanwhile committed a block at that height. Raises
-        BodyForged if the transactions do not match the header.
+        BodyMismatch if the transactions do not match the header.
         """
         digest = certified.block.digest
         body = self._context.bodies.get(digest)
@@ -138,15 +134,13 @@ class Commits:
         await self._finalise(body, certified.certificate)
 
     async def _execute(self, certified: CertifiedBlock) -> Body:
-        executor, lanes = self._context.ports.executor, self._context.ports.lanes
-        block = certified.block
+        executor, block = self._context.ports.executor, certified.block
+        await self._context.validate_body(block, certified.raw_block)
         try:
             executed = await self._context.executor_lane(
                 lambda: executor.execute(certified.raw_block)
             )
         except BlockInvalid as error:
-            if not await lanes.background(lambda: body_matches(block)):
-                raise BodyForged(str(error)) from error
             raise RefusedForSafety(
                 f"a quorum committed block {block.header.number} "
                 f"0x{block.digest.hex()}, which is invalid here: {error}; either this "

@@ -10,8 +10,10 @@ from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
+from chandlery.node.chain.binding import validate_body
 from chandlery.node.chain.block import Block, HeaderRules
 from chandlery.node.chain.changes import ReleaseTooOld, Schedule, read_changes
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis
@@ -35,6 +37,7 @@ from chandlery.node.driver.ports import (
     WireMessage,
 )
 from chandlery.node.execution.executor import Executed, Executor
+from chandlery.node.execution.select import list_root
 from chandlery.node.gossip.records import AddressBook
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
@@ -53,13 +56,16 @@ class DriverTasks:
         self._tasks: dict[asyncio.Task[None], int] = {}
         self._alarms: list[Alarm] = []
 
-    def spawn(self, work: Coroutine[Any, Any, None], height: int = -1) -> None:
+    def spawn(
+        self, work: Coroutine[Any, Any, None], height: int = -1
+    ) -> "asyncio.Task[None]":
         """Start a task. If `height` is given, the task is cancelled when the block at
         that height becomes final.
         """
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = height
         task.add_done_callback(self._done)
+        return task
 
     def cancel_through(self, height: int) -> None:
         """Cancel the tasks that were started for this block height or a lower one."""
@@ -149,6 +155,8 @@ TRANSFER_GAS = 21_000
 """The gas of a plain transfer, which is the least that a transaction uses."""
 SMALL_GAS = 500_000
 """A block that uses less gas than this always executes within a few milliseconds."""
+INLINE_BODY_ITEMS, INLINE_BODY_BYTES = 128, 128_000
+"""A body up to this size is checked against its header on the event loop."""
 
 
 class ExecutorLane:
@@ -201,6 +209,10 @@ class ExecutorLane:
 
 
 MAX_OPEN = 256
+MAX_OPEN_PER_PEER = 8
+"""Beyond this number, a peer's oldest request is given up. A silent peer therefore
+cannot use up MAX_OPEN.
+"""
 
 
 class Answer(Protocol):
@@ -236,6 +248,9 @@ class Requests(Generic[A]):
 
         `question_of` builds the request message from a new request id.
         """
+        earlier = [f for (p, _), f in self._open.items() if p == peer and not f.done()]
+        if len(earlier) >= MAX_OPEN_PER_PEER:
+            _give_up(earlier[0])
         if len(self._open) >= MAX_OPEN:
             return None
         number = self._next_id
@@ -312,6 +327,11 @@ class Bodies:
     def get(self, digest: Hash32) -> Body | None:
         """Return an executed block, or None."""
         return self._bodies.get(digest)
+
+    def renew(self, digest: Hash32) -> None:
+        """Make a cached block the last one to be evicted."""
+        if digest in self._bodies:
+            self._bodies[digest] = self._bodies.pop(digest)
 
     def add(self, body: Body) -> list[Hash32]:
         """Add a block, and return the digests of the blocks that it evicted."""
@@ -568,6 +588,17 @@ class Context:
             return math.inf
         entries = map(self.pool.get, transactions)
         return sum(entry.info.gas_limit if entry else math.inf for entry in entries)
+
+    async def validate_body(self, block: Block, encoded: bytes | None = None) -> None:
+        """Raise BodyMismatch unless a peer's block has the body of its header. A large
+        block is checked on the executor's thread.
+        """
+        work = partial(validate_body, block, encoded, root_of=list_root)
+        raws = block.transactions
+        if len(raws) <= INLINE_BODY_ITEMS and sum(map(len, raws)) <= INLINE_BODY_BYTES:
+            work()
+        else:
+            await self.ports.lanes.executor(work)
 
     @property
     def has_executable(self) -> bool:

@@ -9,7 +9,7 @@ from peers and clients can neither block the driver nor use unbounded memory.
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from chandlery.node.chain.block import HeaderRules, bits_of
@@ -22,6 +22,7 @@ from chandlery.node.consensus.effects import (
     Effect,
     ObtainBlock,
     RecordEvidence,
+    SendTo,
     ValidateBlock,
 )
 from chandlery.node.consensus.engine import Engine, EngineStatus
@@ -35,13 +36,14 @@ from chandlery.node.driver.context import (
     DriverSettings,
     DriverTasks,
 )
+from chandlery.node.driver.fetching import BodyFetcher
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.loop import EngineLoop
 from chandlery.node.driver.pacing import Pacing
 from chandlery.node.driver.participation import SigningReport
 from chandlery.node.driver.peers import Peers
 from chandlery.node.driver.ports import PeerInfo
-from chandlery.node.driver.proposals import BodyFetcher, Proposals
+from chandlery.node.driver.proposals import Proposals
 from chandlery.node.driver.recovery import recover
 from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
 from chandlery.node.gossip.gossip import Gossip
@@ -113,6 +115,8 @@ class DriverStatus:
     """Whether peers confirm that this node has the network's newest block."""
     has_new_block: bool = False
     """Whether a block became final since this node started."""
+    needs_snapshot: bool = False
+    """Whether this node is behind, and no peer that is ahead has its next block."""
 
 
 class Driver:
@@ -257,11 +261,14 @@ class Driver:
 
     def status(self) -> DriverStatus:
         """Return the current status of this node."""
-        context, machine = self._context, self.inbox.catching_up.machine
+        context, sync = self._context, self.inbox.catching_up
         executable, gapped = context.pool.counts
         own, safety = context.ports.signer.address, context.ports.safety.load()
         foreign_ms = context.foreign_signature_ms
-        peers = tuple(context.ports.network.peers())
+        peers = tuple(
+            replace(peer, oldest=sync.machine.oldest_of(peer.address))
+            for peer in context.ports.network.peers()
+        )
         return DriverStatus(
             engine=self._engine.status(),
             height=context.height,
@@ -270,8 +277,9 @@ class Driver:
             last_commit_age_ms=context.head_age_ms,
             starts_in_s=context.starts_in_s,
             peers=peers,
-            sync_target=machine.target,
-            is_syncing=machine.is_active,
+            sync_target=sync.target(),
+            is_syncing=sync.is_syncing(),
+            needs_snapshot=sync.needs_snapshot(),
             pool_executable=executable,
             pool_gapped=gapped,
             disk_full=context.disk_full,
@@ -281,7 +289,7 @@ class Driver:
             validators=context.head.validators.addresses,
             pool_dropped={k.name.lower(): n for k, n in context.dropped_counts.items()},
             evidence=self._evidence_count,
-            is_at_head=self.inbox.catching_up.is_at_head(),
+            is_at_head=sync.is_at_head(),
             has_new_block=context.has_new_block,
             lost_logs=self.inbox.lost_logs.lost,
             participation=context.participation.report(own, context.head, peers),
@@ -305,6 +313,7 @@ class Driver:
             ObtainBlock: self._proposals.on_obtain,
             CommitBlock: self._commits.on_commit,
             RecordEvidence: self._on_evidence,
+            SendTo: self._fetching.on_send,
         }
         return EngineLoop(self._engine, context, handlers, self._on_records)
 
@@ -330,6 +339,7 @@ class Driver:
         self._proposals.on_validate(effect)
 
     def _on_head(self, has_new_validators: bool) -> None:
+        self._fetching.on_head()
         self.inbox.catching_up.resume()
         bloom = int.from_bytes(self.head.header.logs_bloom, "big")
         if has_new_validators or bloom & CONTRACT_BITS == CONTRACT_BITS:

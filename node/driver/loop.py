@@ -11,8 +11,10 @@ reads. Peers' messages beyond MAX_QUEUED are dropped, and the peers resend them 
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Protocol
 
+from chandlery.node.chain.block import Block
 from chandlery.node.consensus import codec
 from chandlery.node.consensus.effects import (
     Broadcast,
@@ -40,7 +42,7 @@ from chandlery.node.consensus.messages import (
     ProposalMessage,
 )
 from chandlery.node.consensus.safety import SafetyRecord
-from chandlery.node.driver.context import Alarm, Context
+from chandlery.node.driver.context import Alarm, Context, reference_of
 from chandlery.node.driver.measures import entry_of
 from chandlery.node.primitives.types import Hash32
 
@@ -82,13 +84,13 @@ class EngineLoop:
         self.engine = engine
         self._context = context
         self._handlers: dict[type[Effect], Callable[[Any], None]] = {
-            **handlers,
             Broadcast: self._broadcast,
             SendTo: self._send,
             SetTimer: self._set_timer,
             CancelTimer: self._cancel_timer,
             ReportPeer: self._report,
             Halt: self._halt,
+            **handlers,
         }
         self._on_records = on_records
         self._events: list[Event] = []
@@ -267,12 +269,12 @@ class EngineLoop:
         When a block is proposed again, its hash list comes from a peer's earlier
         PROPOSAL. No signature covers that list, so it may be wrong.
         """
-        body = self._context.bodies.get(draft.payload.digest)
-        if body is None or body.reference == draft.block:
-            return draft
-        return ProposalDraft(
-            draft.payload, body.reference, draft.round_changes, draft.prepares
-        )
+        digest = draft.payload.digest
+        if body := self._context.bodies.get(digest):
+            return replace(draft, block=body.reference)
+        if prepared := self._context.ports.store.body(digest):
+            return replace(draft, block=reference_of(Block.decode(prepared)))
+        return draft
 
     def _broadcast(self, effect: Broadcast) -> None:
         self._context.ports.network.broadcast(effect.message)

@@ -1,9 +1,8 @@
-"""Dispatches peers' messages, serves their requests, and runs block sync."""
+"""Dispatches peers' messages and serves their requests."""
 
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 from typing import Any
 
 from chandlery.common.timing import TokenBucket
@@ -15,27 +14,20 @@ from chandlery.node.consensus.messages import (
     ProposalMessage,
     RoundChangeMessage,
 )
-from chandlery.node.driver.commits import BodyForged, Commits
+from chandlery.node.driver.commits import Commits
 from chandlery.node.driver.context import Context
+from chandlery.node.driver.fetching import BodyFetcher
 from chandlery.node.driver.links import PeerExchange, Routes
 from chandlery.node.driver.ports import WireMessage
-from chandlery.node.driver.proposals import BodyFetcher
 from chandlery.node.driver.signatures import (
+    UNSEEN_HEIGHTS,
     LostLogs,
     ObservedSignatures,
     OwnSignatures,
     SignatureCollector,
 )
+from chandlery.node.driver.sync import SyncRunner
 from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
-from chandlery.node.gossip.catch_up import (
-    Apply,
-    Ask,
-    CatchUp,
-    CertifiedBlock,
-    Checks,
-    SyncEffect,
-    SyncLimits,
-)
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.gossip.messages import (
     MAX_ANSWER_BYTES,
@@ -49,6 +41,7 @@ from chandlery.node.gossip.messages import (
     GetSignatures,
     GetTransactions,
     NodeRecords,
+    OldestBlock,
     Signatures,
     Status,
     TransactionBatch,
@@ -90,13 +83,24 @@ class BlockServer:
     """
 
     def __init__(
-        self, context: Context, gossip: Gossip, observed: ObservedSignatures
+        self,
+        context: Context,
+        gossip: Gossip,
+        observed: ObservedSignatures,
+        fetching: BodyFetcher | None = None,
     ) -> None:
         self._context = context
         self._gossip = gossip
         self._observed = observed
+        self._fetching = fetching or BodyFetcher(context)
         self._reading: dict[Address, int] = {}
         self._budgets: dict[Address, TokenBucket] = {}
+
+    def announce_oldest(self, peer: Address, wanted: int = 1) -> None:
+        """Send this node's oldest height to a peer if the block `wanted` is pruned."""
+        ports = self._context.ports
+        if wanted < ports.store.oldest:
+            ports.network.send(peer, OldestBlock(ports.store.oldest))
 
     def on_disconnected(self, peer: Address) -> None:
         """Forget the rate limit of a disconnected peer."""
@@ -105,7 +109,7 @@ class BlockServer:
     def on_get_transactions(self, peer: Address, request: GetTransactions) -> None:
         """Send the requested transactions from the pool and from proposed blocks."""
         wanted = dict.fromkeys(request.hashes)
-        others = self._context.bodies.find(wanted)
+        others = self._fetching.find(wanted)
         self._context.ports.network.send(peer, self._gossip.answer(request, others))
 
     def on_get_signatures(self, peer: Address, request: GetSignatures) -> None:
@@ -190,7 +194,7 @@ class BlockServer:
             return prepared
         height = store.height_of(digest)
         stored = store.at(height) if height is not None else None
-        return stored.block if stored is not None else b""
+        return stored.block if stored is not None else self._fetching.stashed(digest)
 
 
 def _size(answer: Blocks | BlockByDigest) -> int:
@@ -198,153 +202,6 @@ def _size(answer: Blocks | BlockByDigest) -> int:
         return len(answer.block)
     sizes = (len(block) + len(certificate) for block, certificate in answer.blocks)
     return sum(max(size, LEAST_BLOCK_BYTES) for size in sizes)
-
-
-STATUS_INTERVALS = 5
-"""Maximum age of a peer's status message, in status intervals. Older messages are
-ignored when this node checks whether it has the network's newest block.
-"""
-OVERDUE_PERIODS = 3
-"""If this node's newest block is older than this number of empty block periods, the
-network is assumed to have a newer block.
-"""
-
-
-class SyncRunner:
-    """Runs the block sync state machine (`node.gossip.catch_up`): sends its block
-    requests to peers and commits the downloaded blocks.
-    """
-
-    def __init__(self, context: Context, commits: Commits) -> None:
-        self._context = context
-        self._commits = commits
-        settings = context.settings
-        self.machine = CatchUp(
-            context.head.header,
-            context.head.validators,
-            Checks(context.domain, context.ports.verifier, context.rules),
-            SyncLimits(settings.sync_grace_ms, settings.sync_timeout_ms),
-        )
-        self._alarm = context.alarm(self._on_due)
-        self._reported: dict[Address, tuple[int, int]] = {}
-        """For each connected peer, the block height in its last status message and the
-        time at which that message arrived.
-        """
-
-    def is_at_head(self) -> bool:
-        """Return whether this node has evidence that it holds the network's newest
-        block.
-
-        It is enough if a quorum of validators reports no newer block. Without such a
-        quorum, three conditions must all hold:
-
-        - This node's newest block has a recent timestamp.
-        - At least one peer reports no newer block.
-        - This node has received a block since it started, so its peers are not stale. A
-          non-validator is exempt from this condition if a validator reports no newer
-          block.
-        """
-        context, validators = self._context, self._context.head.validators
-        # Allow peers to be one block ahead while the chain is growing, because some
-        # peer always commits each block a moment before this node does.
-        highest = context.height + int(context.has_new_block)
-        if self.machine.is_active or self.machine.target > highest:
-            return False
-        max_age_ms = STATUS_INTERVALS * context.settings.status_interval_ms
-        peers = [
-            peer
-            for peer, (height, at_ms) in self._reported.items()
-            if height <= highest and context.now_ms - at_ms <= max_age_ms
-        ]
-        confirming = sum(peer in validators for peer in peers)
-        if confirming + int(context.is_validator) >= validators.quorum:
-            return True
-        follows_validator = confirming > 0 and not context.is_validator
-        is_fed = bool(peers) and (context.has_new_block or follows_validator)
-        return is_fed and self._is_head_recent()
-
-    def _is_head_recent(self) -> bool:
-        """Return whether this node's newest block is recent.
-
-        The block's timestamp is used rather than its arrival time, because block sync
-        may have just delivered an old block.
-        """
-        context, consensus = self._context, self._context.consensus
-        age_s = context.ports.clock.wall_s() - context.head.header.timestamp
-        periods_s = OVERDUE_PERIODS * consensus.empty_block_period_ms / 1000
-        return age_s <= periods_s + consensus.max_clock_drift_s
-
-    def resume(self) -> None:
-        """Continue block sync from the current chain head, using the validation rules
-        that apply to the next block.
-        """
-        head, now_ms = self._context.head, self._context.now_ms
-        if self.machine.checks.rules is not (rules := self._context.rules):
-            self.machine.checks = replace(self.machine.checks, rules=rules)
-        self.machine.limits = self._limits()
-        self._perform(self.machine.on_head(head.header, head.validators, now_ms))
-
-    def _limits(self) -> SyncLimits:
-        """Return the timeouts for block sync.
-
-        A node that receives the validators' votes normally commits each block by
-        itself, a moment after its peers. It therefore waits for a grace period before
-        requesting a block. Any other node requests new blocks immediately.
-        """
-        settings = self._context.settings
-        hears_quorum = self._context.is_validator or self._follows_quorum()
-        grace_ms = settings.sync_grace_ms if hears_quorum else 0
-        return SyncLimits(grace_ms, settings.sync_timeout_ms)
-
-    def _follows_quorum(self) -> bool:
-        """Return whether this non-validator is connected to every validator.
-
-        Only then does it receive every PROPOSAL, because the validators take turns to
-        propose.
-        """
-        validators = self._context.head.validators
-        peers = self._context.ports.network.peers()
-        return sum(p.address in validators for p in peers) == len(validators)
-
-    def on_status(self, peer: Address, status: Status) -> None:
-        """Handle the height that a peer reports."""
-        now_ms = self._context.now_ms
-        self._reported[peer] = status.height, now_ms
-        if self.machine.concerns(peer, status.height):
-            self._perform(self.machine.on_status(peer, status.height, now_ms))
-
-    def on_blocks(self, peer: Address, answer: Blocks) -> None:
-        """Handle a peer's response to a block request."""
-        self._perform(self.machine.on_blocks(peer, answer, self._context.now_ms))
-
-    def on_disconnected(self, peer: Address) -> None:
-        """Forget a disconnected peer, and send its unanswered block request to another
-        peer.
-        """
-        self._reported.pop(peer, None)
-        self._perform(self.machine.on_disconnected(peer, self._context.now_ms))
-
-    def _on_due(self) -> None:
-        self._perform(self.machine.on_tick(self._context.now_ms))
-
-    def _perform(self, effects: list[SyncEffect]) -> None:
-        network = self._context.ports.network
-        for effect in effects:
-            if isinstance(effect, Ask):
-                network.send(effect.peer, effect.request)
-            elif isinstance(effect, Apply):
-                self._context.tasks.spawn(self._apply(effect.certified))
-            else:
-                log.warning("peer 0x%s: %s", effect.peer.hex(), effect.reason)
-                network.report(effect.peer, effect.reason)
-        self._alarm.set(self.machine.deadline_ms())
-
-    async def _apply(self, certified: CertifiedBlock) -> None:
-        try:
-            await self._commits.commit_synced(certified)
-        except BodyForged as error:
-            now_ms = self._context.now_ms
-            self._perform(self.machine.on_apply_failed(str(error), now_ms))
 
 
 class Peers:
@@ -374,7 +231,7 @@ class Peers:
         self.collecting = SignatureCollector(context, self.observed)
         self.own = OwnSignatures(context, on_confirmed, self.collecting.own)
         self.lost_logs = LostLogs(context, refuse)
-        self.serving = BlockServer(context, spreading.gossip, self.observed)
+        self.serving = BlockServer(context, spreading.gossip, self.observed, fetching)
         self.catching_up = SyncRunner(context, commits)
         self.routes = Routes(context, spreading.gossip)
         self.exchange = PeerExchange(context)
@@ -387,7 +244,7 @@ class Peers:
             GetTransactions: self.serving.on_get_transactions,
             Transactions: fetching.on_transactions,
             Status: self._on_status,
-            GetBlocks: self.serving.on_get_blocks,
+            GetBlocks: self._on_get_blocks,
             Blocks: self.catching_up.on_blocks,
             GetBlockByDigest: self.serving.on_get_blocks,
             BlockByDigest: fetching.requests.on_answer,
@@ -397,6 +254,7 @@ class Peers:
             CollectSignatures: self.collecting.on_question,
             CollectedSignatures: self.collecting.requests.on_answer,
             NodeRecords: self.exchange.on_records,
+            OldestBlock: self.catching_up.on_oldest,
         }
 
     def start(self) -> None:
@@ -412,6 +270,7 @@ class Peers:
         self._handlers[type(message)](peer, message)
 
     def on_connected(self, peer: Address) -> None:
+        self.serving.announce_oldest(peer)
         self.spreading.on_connected(peer)
         self.own.on_connected(peer)
         self.context.participation.on_connected(peer)
@@ -437,8 +296,14 @@ class Peers:
             context.measures.late_messages[payload.code.name.lower()] += 1
         if message.signed.author in head.validators.members:
             self.observed.note(message)
-            context.participation.note((message.signed.author,), payload.height)
+            # A false height must not make its author look active for ever.
+            height = min(payload.height, head.header.number + UNSEEN_HEIGHTS)
+            context.participation.note((message.signed.author,), height)
         context.post(MessageReceived(context.now_ms, peer, message))
+
+    def _on_get_blocks(self, peer: Address, request: GetBlocks) -> None:
+        self.serving.announce_oldest(peer, request.first)
+        self.serving.on_get_blocks(peer, request)
 
     def _on_batch(self, peer: Address, batch: TransactionBatch) -> None:
         fresh = self.spreading.gossip.screen(peer, batch.transactions)

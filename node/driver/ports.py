@@ -32,6 +32,7 @@ from chandlery.node.gossip.messages import (
     GetSignatures,
     GetTransactions,
     NodeRecords,
+    OldestBlock,
     Signatures,
     Status,
     TransactionBatch,
@@ -59,6 +60,7 @@ WireMessage: TypeAlias = (
     | CollectSignatures
     | CollectedSignatures
     | NodeRecords
+    | OldestBlock
 )
 
 
@@ -325,6 +327,8 @@ class PeerInfo:
     """The newest wire version that the peer supports."""
     round_trip_ms: int | None = None
     """The round-trip time to the peer, or None if it is unknown."""
+    oldest: int = 1
+    """The oldest block that the peer last announced. `Driver.status` fills it in."""
 
 
 class Network(Protocol):

@@ -1,8 +1,7 @@
-"""Builds new blocks, and fetches, executes and validates proposed blocks."""
+"""Builds new blocks, and executes and validates proposed blocks."""
 
 import asyncio
 import logging
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -11,7 +10,6 @@ from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import (
     BASE_FEE_CHANGE_DENOMINATOR,
     ELASTICITY,
-    Block,
     Header,
     HeaderInvalid,
 )
@@ -21,7 +19,8 @@ from chandlery.node.consensus.effects import BuildBlock, ObtainBlock, ValidateBl
 from chandlery.node.consensus.events import BlockBuilt, BlockObtained, BlockValidated
 from chandlery.node.consensus.messages import BlockReference
 from chandlery.node.consensus.timers import MAX_HALVINGS
-from chandlery.node.driver.context import Body, Context, Requests, reference_of
+from chandlery.node.driver.context import Body, Context
+from chandlery.node.driver.fetching import BodyFetcher, BoundBlock
 from chandlery.node.execution.executor import (
     BlockEnv,
     BlockInvalid,
@@ -33,221 +32,9 @@ from chandlery.node.execution.executor import (
     ExecutorFailed,
     TxError,
 )
-from chandlery.node.gossip.catch_up import body_matches
-from chandlery.node.gossip.gossip import Fetcher, Outgoing
-from chandlery.node.gossip.messages import BlockByDigest, GetBlockByDigest, Transactions
-from chandlery.node.primitives.keccak import keccak256
-from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.primitives.types import Hash32
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import MINIMUM_GAS, Dropped, DropReason, Selection
-
-ADMISSION_S, ADMITTED_PER_WAIT = 0.005, 16
-"""An estimate of the pool's speed: even a busy machine adds ADMITTED_PER_WAIT
-transactions in ADMISSION_S seconds.
-
-A proposed block's missing transactions may still be queued for the pool. The node uses
-this estimate to wait for that queue before asking peers.
-"""
-MAX_ADMISSION_WAITS = 20
-ROUNDS_BEFORE_WHOLE = 2
-"""Number of request timeouts to wait for a block's missing transactions. After that
-time, the node also requests the whole block.
-"""
-
-MAX_ANSWER_MS = 3_000
-"""Maximum timeout of a request for a whole block."""
-MAX_STASHED = 4
-"""Maximum number of fetched blocks that are kept until they are executed."""
-
-
-class _Wanted:
-    """The missing transactions of one block, as they arrive."""
-
-    def __init__(self, missing: Sequence[Hash32]) -> None:
-        self.held: dict[Hash32, bytes] = {}
-        self.missing = dict.fromkeys(missing)
-        self.complete = asyncio.Event()
-
-
-class BodyFetcher:
-    """Fetches the transactions of blocks that other validators proposed or prepared.
-
-    A proposal lists its transactions by hash. Missing ones are requested from the
-    proposer, then from other peers (`node.gossip.gossip.Fetcher`). After a delay, the
-    whole block is requested too: a peer that has restarted may have the block on disk
-    but no longer have its transactions in the pool. A whole block is accepted only if
-    its transactions match the header's transactions root. Requests continue until the
-    caller cancels them.
-    """
-
-    def __init__(self, context: Context) -> None:
-        self._context = context
-        self.requests = Requests[BlockByDigest](
-            context.ports.network, context.settings.request_timeout_ms
-        )
-        self._fetcher = Fetcher()
-        self._wanted: dict[Hash32, _Wanted] = {}
-        self._stashed: dict[Hash32, Block] = {}
-        self._alarm = context.alarm(self._on_due)
-
-    async def body(
-        self, reference: BlockReference, proposer: Address
-    ) -> tuple[BlockReference, tuple[bytes, ...]]:
-        """Wait until a block's transactions are available. Return the block's
-        `BlockReference` (header and transaction hashes) and the raw transactions.
-
-        If the whole block had to be fetched, the returned hashes come from that block
-        and not from `reference`.
-        """
-        stashed = self._stashed.get(reference.digest)
-        if stashed is not None:
-            return reference_of(stashed), stashed.transactions
-        hashes = reference.transaction_hashes
-        found, missing = self._held(hashes)
-        arrived = self._context.unadmitted() if missing else 0
-        waits = min(math.ceil(arrived / ADMITTED_PER_WAIT), MAX_ADMISSION_WAITS)
-        while missing and waits:
-            await asyncio.sleep(ADMISSION_S)
-            admitted, missing = self._held(missing)
-            found |= admitted
-            waits -= 1
-        if missing:
-            fetched = await self._fetch(reference, missing, proposer)
-            if isinstance(fetched, Block):
-                return reference_of(fetched), fetched.transactions
-            found |= fetched
-        raws = tuple(raw for raw in (found[h] for h in hashes) if raw is not None)
-        return reference, raws
-
-    def _held(
-        self, hashes: Sequence[Hash32]
-    ) -> tuple[dict[Hash32, bytes | None], list[Hash32]]:
-        """Return the locally available transactions and the missing hashes."""
-        found = dict(zip(hashes, self._context.pool.get_many(hashes), strict=True))
-        missing = [h for h, raw in found.items() if raw is None]
-        if missing:
-            found |= self._context.bodies.find(dict.fromkeys(missing))
-            missing = [h for h, raw in found.items() if raw is None]
-        return found, missing
-
-    async def whole(
-        self, height: int, digest: Hash32, first: Address | None = None
-    ) -> Block:
-        """Fetch the block with this digest from any peer, and verify its body."""
-        wait_ms = self._context.settings.request_timeout_ms
-        while True:
-            for peer in self._others(first):
-                answer = await self.requests.ask(
-                    peer,
-                    lambda number: GetBlockByDigest(number, height, digest),
-                    wait_ms,
-                )
-                if answer is None or not answer.block:
-                    continue
-                block = await self._checked(answer.block, digest)
-                if block is not None:
-                    self._stash(block)
-                    return block
-                reason = "it sent a block other than the requested one"
-                self._context.ports.network.report(peer, reason)
-            await asyncio.sleep(self._context.settings.request_timeout_ms / 1000)
-            # Double the request timeout, in case the peers have high latency.
-            wait_ms = min(2 * wait_ms, MAX_ANSWER_MS)
-
-    def on_transactions(self, peer: Address, answer: Transactions) -> None:
-        """Handle a peer's response to GetTransactions."""
-        if not self._fetcher.is_expected(peer, answer.request_id):
-            return
-        held = {keccak256(raw): raw for raw in answer.transactions}
-        self._hold(held)
-        now_ms = self._context.now_ms
-        done, outgoing = self._fetcher.on_answer(
-            peer, answer.request_id, list(held), now_ms, self._peers()
-        )
-        self._send(outgoing)
-        self._finish(done)
-
-    def on_admitted(self, transactions: dict[Hash32, bytes]) -> None:
-        """Handle transactions that just entered the pool. Blocks that are being fetched
-        may be waiting for them.
-        """
-        if self._wanted:
-            self._hold(transactions)
-            self._finish(self._fetcher.on_held(transactions))
-
-    async def _fetch(
-        self, reference: BlockReference, missing: list[Hash32], proposer: Address
-    ) -> dict[Hash32, bytes] | Block:
-        """Return the missing transactions, or the whole block if it arrives first."""
-        digest = reference.digest
-        wanted = self._wanted[digest] = _Wanted(missing)
-        first = next(iter(self._others(proposer)), proposer)
-        now_ms = self._context.now_ms
-        self._send(self._fetcher.want(digest, missing, first, now_ms))
-        singly = asyncio.ensure_future(wanted.complete.wait())
-        whole = asyncio.ensure_future(self._later_whole(reference, proposer))
-        try:
-            await asyncio.wait((singly, whole), return_when=asyncio.FIRST_COMPLETED)
-            return wanted.held if singly.done() else whole.result()
-        finally:
-            singly.cancel()
-            whole.cancel()
-            self._wanted.pop(digest, None)
-            self._fetcher.forget(digest)
-            self._alarm.set(self._fetcher.deadline_ms())
-
-    async def _later_whole(self, reference: BlockReference, proposer: Address) -> Block:
-        wait_ms = ROUNDS_BEFORE_WHOLE * self._context.settings.request_timeout_ms
-        await asyncio.sleep(wait_ms / 1000)
-        return await self.whole(reference.header.number, reference.digest, proposer)
-
-    async def _checked(self, raw: bytes, digest: Hash32) -> Block | None:
-        try:
-            block = Block.decode(raw)
-        except rlp.RlpError:
-            return None
-        if block.digest != digest:
-            return None
-        lane = self._context.ports.lanes.background
-        return block if await lane(lambda: body_matches(block)) else None
-
-    def _stash(self, block: Block) -> None:
-        """Cache a fetched block, so that validating it does not fetch it again."""
-        if len(self._stashed) >= MAX_STASHED:
-            del self._stashed[next(iter(self._stashed))]
-        self._stashed[block.digest] = block
-
-    def _hold(self, transactions: dict[Hash32, bytes]) -> None:
-        for wanted in self._wanted.values():
-            for transaction_hash, raw in transactions.items():
-                if transaction_hash in wanted.missing:
-                    wanted.held[transaction_hash] = raw
-
-    def _finish(self, blocks: Sequence[Hash32]) -> None:
-        for digest in blocks:
-            if digest in self._wanted:
-                self._wanted[digest].complete.set()
-
-    def _on_due(self) -> None:
-        self._send(self._fetcher.tick(self._context.now_ms, self._peers()))
-
-    def _send(self, outgoing: Sequence[Outgoing]) -> None:
-        network = self._context.ports.network
-        for item in outgoing:
-            if item.peer is not None:
-                network.send(item.peer, item.message)
-        self._alarm.set(self._fetcher.deadline_ms())
-
-    def _peers(self) -> list[Address]:
-        return [peer.address for peer in self._context.ports.network.peers()]
-
-    def _others(self, first: Address | None) -> list[Address]:
-        """Return all connected peers, with the peer `first` at the front if it is
-        connected.
-        """
-        peers = self._peers()
-        return [p for p in peers if p == first] + [p for p in peers if p != first]
-
 
 MAX_DETAIL_CHARACTERS = 300
 """Maximum length of the error message that is stored for a dropped transaction. The
@@ -290,6 +77,13 @@ def affordable_gas(waiting: Sequence[TxInfo], base_fee: int, gas_limit: int) -> 
     return min(gas_limit, max(target, sum(able), waiting[0].gas_limit + target // 2))
 
 
+def _has_quorum(effect: ValidateBlock) -> bool:
+    """Return whether a quorum has voted for the block. No local limit may refuse such a
+    block, because the validators may be unable to agree on any other.
+    """
+    return effect.certified or effect.prepared
+
+
 class Proposals:
     """Builds, validates and fetches blocks when the consensus engine requests it
     (BuildBlock, ValidateBlock and ObtainBlock).
@@ -297,27 +91,41 @@ class Proposals:
     Results are sent to the engine as events. A header is validated before the body is
     fetched. No block is executed twice.
 
-    A proposal's list of transaction hashes is not signed, so a relaying peer could
-    alter it. If the list does not match the header, the block is not rejected; its real
-    transactions are fetched instead.
+    A verdict is always about the block that the header names, because `BodyFetcher`
+    returns only bodies that match their headers.
     """
 
     def __init__(self, context: Context, fetching: BodyFetcher) -> None:
         self._context = context
         self._fetching = fetching
         self._checking: dict[Hash32, ValidateBlock] = {}
+        self._current: Hash32 | None = None
+        """The block of the latest ValidateBlock, for whose verdict the engine waits."""
+        self._building: BuildBlock | None = None
+        self._executing = asyncio.Lock()
+        """Held while a block is built or executed. Work that is outdated when its turn
+        comes is skipped, so it cannot pile up or evict the current round's block.
+        """
 
     def on_build(self, effect: BuildBlock) -> None:
         """Start building a block, and post BlockBuilt when it is done."""
-        self._context.tasks.spawn(self._build(effect), effect.height)
+        self._building = effect
+        self._context.tasks.spawn(self._build_if_current(effect), effect.height)
 
     def on_validate(self, effect: ValidateBlock) -> None:
         """Start validating a block, and post BlockValidated when it is done."""
+        self._current = effect.block.digest
+        self._context.bodies.renew(effect.block.digest)
         self._context.tasks.spawn(self._validate(effect), effect.height)
 
     def on_obtain(self, effect: ObtainBlock) -> None:
         """Start fetching a block, and post BlockObtained when it has arrived."""
         self._context.tasks.spawn(self._obtain(effect), effect.height)
+
+    async def _build_if_current(self, effect: BuildBlock) -> None:
+        async with self._executing:
+            if effect is self._building:
+                await self._build(effect)
 
     async def _build(self, effect: BuildBlock) -> None:
         context = self._context
@@ -334,7 +142,7 @@ class Proposals:
         hashes = tuple(selected.hashes[position] for position in built.included)
         raws = tuple(selected.raws[position] for position in built.included)
         reference = BlockReference(header, hashes)
-        self._keep(Body(reference, built.block, raws, built.executed))
+        await self._keep(Body(reference, built.block, raws, built.executed))
         now_ms = context.now_ms
         context.post(BlockBuilt(now_ms, effect.height, effect.round, reference))
 
@@ -470,52 +278,37 @@ class Proposals:
         if verdict := self._known_verdict(effect):
             self._context.post(verdict)
         elif digest in self._checking:
-            # This block is already being validated, so do not start again. If the new
-            # request says that a quorum has committed the block, keep that request, so
-            # that the validation result carries its `certified` flag.
-            if effect.certified:
+            # This block is already being validated, so do not start again. A quorum may
+            # have voted for it meanwhile, which lifts the time limit.
+            if _has_quorum(effect):
                 self._checking[digest] = effect
         else:
             self._checking[digest] = effect
             try:
-                reason = await self._fetch_and_execute(effect)
+                await self._fetch_and_execute(effect)
+            finally:
+                del self._checking[digest]
+
+    async def _fetch_and_execute(self, effect: ValidateBlock) -> None:
+        """Post the block's verdict, unless the engine has moved on to another block."""
+        digest = effect.block.digest
+        # The engine does not record who sent the hashes of a committed block.
+        sender = None if effect.certified else effect.proposer
+        bound = await self._fetching.body(effect.block, effect.proposer, sender)
+        async with self._executing:
+            if digest != self._current:
+                return
+            try:
+                reason = bound.excess(self._context) or await self._execute(bound)
                 self._answer(self._checking[digest], reason)
             except ExecutionTimeout as error:
                 # A timeout does not prove that the block is invalid, because other
                 # nodes may be faster. So the proposer is not penalized.
                 self._answer(self._checking[digest], str(error), True)
-            finally:
-                del self._checking[digest]
 
-    async def _fetch_and_execute(self, effect: ValidateBlock) -> str:
-        """Return why the block is invalid, or "" if it is valid. Raises
-        ExecutionTimeout.
-        """
-        reference, raws = await self._body(effect.block, effect.proposer)
-        if sum(map(len, raws)) > self._context.consensus.max_block_bytes:
-            return "its body exceeds max_block_bytes"
-        block = Block(reference.header, raws)
-        reason = await self._execute(block, reference)
-        if reason and not await self._is_true_body(block):
-            # The proposal's transaction list does not match the block header, so fetch
-            # the whole block from a peer and execute that instead.
-            block = await self._fetching.whole(
-                effect.height, block.digest, effect.proposer
-            )
-            reason = await self._execute(block, reference_of(block))
-        return reason
-
-    async def _body(
-        self, reference: BlockReference, proposer: Address
-    ) -> tuple[BlockReference, tuple[bytes, ...]]:
-        prepared = self._context.ports.store.body(reference.digest)
-        if prepared is not None:
-            block = Block.decode(prepared)
-            return reference_of(block), block.transactions
-        return await self._fetching.body(reference, proposer)
-
-    async def _execute(self, block: Block, reference: BlockReference) -> str:
+    async def _execute(self, bound: BoundBlock) -> str:
         """Execute the block and keep the result. Return why it is invalid, or ""."""
+        block, reference = bound.block, bound.reference
         encoded = block.encode()
         try:
             gas = self._context.gas_of(reference.transaction_hashes)
@@ -530,28 +323,24 @@ class Proposals:
         except Exception as error:
             log.error("the executor crashed on a block", exc_info=error)
             return f"executing it failed: {error!r}"
-        self._keep(Body(reference, encoded, block.transactions, executed))
+        await self._keep(Body(reference, encoded, block.transactions, executed))
         return ""
 
     async def _executed(self, block: bytes, digest: Hash32, gas: float) -> Executed:
         """Execute a block. Raises ExecutionTimeout.
 
         Execution has a time limit, so that a malicious proposer cannot keep the
-        executor busy. The limit does not apply to a block that a quorum has committed.
+        executor busy. The limit does not apply to a block that a quorum has voted for.
         """
         executor, lane = self._context.ports.executor, self._context.executor_lane
-        if not self._checking[digest].certified:
+        if not _has_quorum(self._checking[digest]):
             try:
                 work = partial(executor.execute, block, self._execution_ms)
                 return await lane(work, gas)
             except ExecutionTimeout:
-                if not self._checking[digest].certified:
+                if not _has_quorum(self._checking[digest]):
                     raise
         return await lane(partial(executor.execute, block))
-
-    async def _is_true_body(self, block: Block) -> bool:
-        lane = self._context.ports.lanes.background
-        return await lane(lambda: body_matches(block))
 
     def _refusal_of_header(self, effect: ValidateBlock) -> tuple[str, bool] | None:
         """Return None if the block's header is valid. Otherwise return the reason, and
@@ -564,7 +353,7 @@ class Proposals:
             rules.validate(header, parent, now_s=None)
         except HeaderInvalid as error:
             return str(error), False
-        if effect.certified or effect.prepared:
+        if _has_quorum(effect):
             return None
         try:
             rules.validate_time(header, parent, self._context.ports.clock.wall_s())
@@ -575,6 +364,10 @@ class Proposals:
     def _answer(
         self, effect: ValidateBlock, reason: str = "", depends_on_clock: bool = False
     ) -> None:
+        # Block sync may have stored this height and replaced the parent's state during
+        # the execution. A failure then says nothing about the block.
+        if reason and self._context.ports.store.header_at(effect.height) is not None:
+            return
         if effect.height == self._context.height + 1:
             self._context.post(self._verdict(effect, reason, depends_on_clock))
 
@@ -593,23 +386,12 @@ class Proposals:
 
     async def _obtain(self, effect: ObtainBlock) -> None:
         context = self._context
-        body = context.bodies.get(effect.digest)
-        if body is not None:
-            reference = body.reference
-        else:
-            prepared = context.ports.store.body(effect.digest)
-            block = (
-                Block.decode(prepared)
-                if prepared is not None
-                else await self._fetching.whole(effect.height, effect.digest)
-            )
-            reference = reference_of(block)
-        context.post(BlockObtained(context.now_ms, effect.height, reference))
+        if effect.height == context.height + 1:
+            bound = await self._fetching.obtain(effect.height, effect.digest)
+            context.post(BlockObtained(context.now_ms, effect.height, bound.reference))
 
-    def _keep(self, body: Body) -> None:
-        gone = self._context.bodies.add(body)
-        if gone:
-            self._context.tasks.spawn(self._discard(gone))
+    async def _keep(self, body: Body) -> None:
+        await self._discard(self._context.bodies.add(body))
 
     async def _discard(self, digests: Sequence[Hash32]) -> None:
         executor, lane = self._context.ports.executor, self._context.executor_lane

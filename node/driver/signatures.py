@@ -21,6 +21,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
 
+from chandlery.common.timing import TokenBucket
 from chandlery.node.chain.validators import faulty_max
 from chandlery.node.consensus import codec
 from chandlery.node.consensus.events import SigningForbidden
@@ -128,7 +129,7 @@ class OwnSignatures:
         self._asked: dict[Address, int] = {}
         self._answered: dict[Address, None] = {}
         self._reported: dict[Address, int] = {}
-        """The height in each peer's first status message since this node started."""
+        """The lowest height that each peer has reported since this node started."""
         self._sign_above = 0
         self._explained = context.ports.safety.load().sign_above
         """The height up to which the chain may hold signatures that the log lacks."""
@@ -156,8 +157,8 @@ class OwnSignatures:
         return reached + 1 >= validators.quorum
 
     def on_status(self, peer: Address, status: Status) -> None:
-        """Record the height that a peer reports first."""
-        if peer not in self._reported:
+        """Record the lowest height that a peer reports, so a false one is not kept."""
+        if status.height < self._reported.get(peer, math.inf):
             self._reported[peer] = status.height
             self._on_answered(())
 
@@ -203,6 +204,9 @@ class OwnSignatures:
     def on_disconnected(self, peer: Address) -> None:
         """Forget the pending request to a disconnected peer."""
         self._asked.pop(peer, None)
+        if peer not in self._context.head.validators:
+            self._answered.pop(peer, None)
+            self._reported.pop(peer, None)
 
     def on_signatures(self, peer: Address, answer: Signatures) -> None:
         """Handle a peer's response to the request for this node's earlier signatures.
@@ -344,6 +348,10 @@ MIN_WAIT_MS = 50
 """Minimum time that a peer must be given to answer a CollectSignatures request. With
 less time left, the request is not forwarded.
 """
+FORWARDS_PER_S, FORWARDS_BURST = 2, 8
+"""Limit on the CollectSignatures requests that are forwarded for one validator. Without
+it, that validator could make this node exceed the rate limits of its other peers.
+"""
 
 
 class SignatureCollector:
@@ -369,6 +377,7 @@ class SignatureCollector:
             network, settings.request_timeout_ms
         )
         self._serving: dict[Address, None] = {}
+        self._forwards: dict[Address, TokenBucket] = {}
 
     def on_question(self, peer: Address, question: CollectSignatures) -> None:
         """Serve a peer's request to collect a validator's signatures. Only validators
@@ -400,7 +409,9 @@ class SignatureCollector:
         left_ms = wait_ms // 2
         if not peers or left_ms < MIN_WAIT_MS:
             return []
-        everyone = (*asked, *peers)
+        # `asked` comes from a peer. Passed on as it is, it could exceed the frame's
+        # limit, for which the next receiver would penalize this node.
+        everyone = tuple(a for a in dict.fromkeys((*asked, *peers)) if a in validators)
         answers = await asyncio.gather(
             *(
                 self.requests.ask(
@@ -423,7 +434,9 @@ class SignatureCollector:
         own, validator = self._context.ports.signer.address, question.validator
         try:
             asked = (*question.asked, own, validator)
-            witnesses = await self._collect(validator, asked, question.wait_ms)
+            wait_ms = question.wait_ms if self._may_forward(peer) else 0
+            found = await self._collect(validator, asked, wait_ms)
+            witnesses = [w for w in found if w not in (own, peer)]
         finally:
             del self._serving[peer]
         known = self._observed.answer(GetSignatures(question.request_id, validator))
@@ -431,6 +444,13 @@ class SignatureCollector:
             question.request_id, (own, *witnesses), known.messages
         )
         self._context.ports.network.send(peer, answer)
+
+    def _may_forward(self, peer: Address) -> bool:
+        if peer not in self._forwards:
+            self._forwards[peer] = TokenBucket(
+                FORWARDS_PER_S, FORWARDS_BURST, lambda: self._context.now_ms / 1000
+            )
+        return self._forwards[peer].take()
 
     def _keep(self, peer: Address, answer: CollectedSignatures) -> bool:
         """Store the messages of a response. Return False if one is invalid."""

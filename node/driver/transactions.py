@@ -27,8 +27,8 @@ from chandlery.node.txpool.queues import Admission, Dropped, DropReason, Refusal
 # this module, and does not need the consensus code.
 if TYPE_CHECKING:
     from chandlery.node.driver.context import Context
+    from chandlery.node.driver.fetching import BodyFetcher
     from chandlery.node.driver.pacing import Pacing
-    from chandlery.node.driver.proposals import BodyFetcher
 
 AFTER_COMMIT_MS = 1_000
 """Maximum delay between committing a block and announcing it to the validators in a

@@ -4,8 +4,9 @@ when to apply them.
 A node that was offline, or missed consensus messages, must reach the head of the chain
 without trusting any peer. Block ranges are requested from several peers concurrently
 and verified strictly in order, each block against the validator set that resulted from
-its parent. A peer that sends invalid data or does not respond is reported, its claimed
-height is ignored, and other peers are asked.
+its parent. A peer that sends invalid data is penalized. A peer that sends nothing is
+not, because it may be slow or may have pruned the blocks. In both cases, its claimed
+height is ignored for a while, and other peers are asked.
 
 The driver passes in statuses, responses and the time, performs the returned effects,
 and reports every new head. Certified blocks are final, so there are no forks to
@@ -16,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from chandlery.common.ethereum import rlp
+from chandlery.node.chain.binding import BodyMismatch, validate_body
 from chandlery.node.chain.block import Block, Header, HeaderInvalid, HeaderRules
 from chandlery.node.chain.validators import (
     CertificateError,
@@ -26,7 +28,6 @@ from chandlery.node.chain.validators import (
     validate_certificate,
 )
 from chandlery.node.gossip.messages import MAX_BLOCKS_PER_ANSWER, Blocks, GetBlocks
-from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import Address
 
 
@@ -69,9 +70,8 @@ def verify(
     Raises BlockRefused.
 
     The certificate proves that the header is genuine, because a quorum of that height's
-    validators signed its hash. The transactions are not checked here; executing the
-    block checks them against the header. If execution fails, `body_matches` shows
-    whether the peer sent the wrong transactions or this node's state is wrong.
+    validators signed its hash. The caller must check the transactions with
+    `validate_body`, which may take too long for the event loop.
     """
     try:
         block = Block.decode(raw_block)
@@ -90,8 +90,12 @@ def verify(
 
 
 def body_matches(block: Block) -> bool:
-    """Return whether the body has the transactions root of its header."""
-    return list_root(block.transactions) == block.header.transactions_root
+    """Return whether `validate_body` accepts the block."""
+    try:
+        validate_body(block)
+    except BodyMismatch:
+        return False
+    return True
 
 
 MAX_PEERS = 128
@@ -137,9 +141,7 @@ class Apply:
 
 @dataclass(frozen=True, slots=True)
 class Blame:
-    """An instruction to the caller: penalize a peer that sent invalid data or did not
-    respond.
-    """
+    """An instruction to the caller: penalize a peer that sent invalid data."""
 
     peer: Address
     reason: str
@@ -156,6 +158,9 @@ class _Peer:
     failures: int = 0
     rests_until_ms: int = 0
     asked: int = 0
+    oldest: int = 1
+    lacked: int = 0
+    """The first height of the latest request, if the response was empty."""
 
 
 @dataclass(slots=True)
@@ -207,6 +212,22 @@ class CatchUp:
             return True
         return any([peer.request for peer in self._peers.values()])
 
+    @property
+    def is_applying(self) -> bool:
+        """Return whether a block with a verified certificate is being applied."""
+        return self._applying is not None
+
+    def oldest_of(self, peer: Address) -> int:
+        """Return the oldest block that the peer announced, or 1."""
+        return self._peers[peer].oldest if peer in self._peers else 1
+
+    def lacks_next(self, peer: Address) -> bool:
+        """Return whether the peer says that it lacks the block after this node's head.
+        Older releases announce no oldest block, and send an empty response instead.
+        """
+        known, wanted = self._peers.get(peer), self.head.number + 1
+        return known is not None and (known.oldest > wanted or known.lacked == wanted)
+
     def deadline_ms(self) -> int | None:
         """Return the time at which `on_tick` must be called next, or None if no timeout
         is pending.
@@ -236,14 +257,25 @@ class CatchUp:
 
     def on_status(self, peer: Address, height: int, at_ms: int) -> list[SyncEffect]:
         """Record the height that a peer reports."""
-        if peer not in self._peers and len(self._peers) >= MAX_PEERS:
-            return []
-        known = self._peers.get(peer)
+        known = self._tracked(peer)
         if known is None:
-            known = self._peers[peer] = _Peer()
+            return []
         if at_ms >= known.rests_until_ms:
             known.height = height
         return self._continue(at_ms)
+
+    def on_oldest(self, peer: Address, height: int, at_ms: int) -> list[SyncEffect]:
+        """Record the oldest block that a peer can serve."""
+        if known := self._tracked(peer):
+            known.oldest = height
+        return self._continue(at_ms)
+
+    def _tracked(self, peer: Address) -> _Peer | None:
+        """Return a peer's entry. Only a validator gets a new one beyond MAX_PEERS."""
+        has_room = len(self._peers) < MAX_PEERS or peer in self.validators
+        if peer not in self._peers and has_room:
+            self._peers[peer] = _Peer()
+        return self._peers.get(peer)
 
     def on_disconnected(self, peer: Address, at_ms: int) -> list[SyncEffect]:
         """Forget a disconnected peer, and send its unanswered request to another peer.
@@ -259,14 +291,9 @@ class CatchUp:
         if not known or not request or request.request_id != answer.request_id:
             return []
         known.request = None
+        known.lacked = 0 if answer.blocks else request.first
         if not answer.blocks:
-            # An empty response counts as a failed request. The peer is not necessarily
-            # malicious: it may have announced a block before storing it.
-            blame = self._fail(
-                peer, "it sent none of the blocks that it claims to have", at_ms
-            )
-            return [*blame, *self._continue(at_ms)]
-        known.failures = 0
+            self._back_off(peer, at_ms)
         for offset, (block, certificate) in enumerate(answer.blocks[: request.count]):
             self._keep(request.first + offset, _Buffered(peer, block, certificate))
         return self._continue(at_ms)
@@ -276,6 +303,8 @@ class CatchUp:
     ) -> list[SyncEffect]:
         """Continue from a new head, whether it came from consensus or from sync."""
         self.head, self.validators = head, validators
+        if self._applying and self._applying.peer in self._peers:
+            self._peers[self._applying.peer].failures = 0
         self._applying = None
         self._ahead_since_ms = at_ms if self.is_behind else None
         self._buffer = {h: b for h, b in self._buffer.items() if h > head.number}
@@ -291,12 +320,11 @@ class CatchUp:
 
     def on_tick(self, at_ms: int) -> list[SyncEffect]:
         """Move timed-out requests to other peers."""
-        effects: list[SyncEffect] = []
         for address, peer in list(self._peers.items()):
             if peer.request and at_ms >= peer.deadline_ms:
                 peer.request = None
-                effects += self._fail(address, "no answer to a block request", at_ms)
-        return [*effects, *self._continue(at_ms)]
+                self._back_off(address, at_ms)
+        return self._continue(at_ms)
 
     def _continue(self, at_ms: int) -> list[SyncEffect]:
         self._now_ms = at_ms
@@ -368,19 +396,20 @@ class CatchUp:
         return first, end - first
 
     def _idle_peer(self, height: int, at_ms: int) -> tuple[Address, _Peer] | None:
-        """Choose an idle peer that has the block, preferring the fewest failures and
-        then the least recently asked.
+        """Choose an idle peer that has the block, preferring validators, then the
+        fewest failures, then the least recently asked. Validators come first because
+        followers can shed their failures by connecting with new keys.
         """
         able = [
-            (peer.failures, peer.asked, address)
+            (address not in self.validators, peer.failures, peer.asked, address)
             for address, peer in self._peers.items()
-            if peer.height >= height
+            if peer.oldest <= height <= peer.height
             and not peer.request
             and at_ms >= peer.rests_until_ms
         ]
         if not able:
             return None
-        address = min(able)[2]
+        address = min(able)[-1]
         return address, self._peers[address]
 
     def _keep(self, height: int, buffered: _Buffered) -> None:
@@ -392,13 +421,13 @@ class CatchUp:
         came from that peer.
         """
         self._buffer = {h: b for h, b in self._buffer.items() if b.peer != peer}
-        return self._fail(peer, reason, at_ms)
+        self._back_off(peer, at_ms)
+        return [Blame(peer, reason)]
 
-    def _fail(self, peer: Address, reason: str, at_ms: int) -> list[SyncEffect]:
+    def _back_off(self, peer: Address, at_ms: int) -> None:
         known = self._peers.get(peer)
         if known:
             wait = self.limits.backoff_ms << min(known.failures, 16)
             known.failures += 1
             known.rests_until_ms = at_ms + min(wait, MAX_BACKOFF_MS)
             known.height = 0
-        return [Blame(peer, reason)]

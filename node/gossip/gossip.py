@@ -34,6 +34,7 @@ from typing import Protocol, TypeAlias
 from chandlery.node.gossip.messages import (
     MAX_BATCH_BYTES,
     MAX_BATCH_TRANSACTIONS,
+    MAX_TRANSACTION_BYTES,
     GetTransactions,
     Status,
     TransactionBatch,
@@ -393,7 +394,9 @@ class Gossip:
         size = 0
         for tx_hash, raw in zip(hashes, self._pool.get_many(hashes), strict=True):
             raw = raw if raw is not None else others.get(tx_hash)
-            if raw is None:
+            # A block may hold a transaction that is too large for this response. The
+            # peer would penalize this node for it, so it must fetch the whole block.
+            if raw is None or len(raw) > MAX_TRANSACTION_BYTES:
                 continue
             size += len(raw)
             if size > MAX_BATCH_BYTES and found:

@@ -10,6 +10,14 @@ MAX_BATCH_BYTES = 1_000_000
 MAX_RECORDS = 1_024
 RECORDS_SINCE = 4
 """The first version of the peer protocol that supports the NodeRecords message."""
+OLDEST_BLOCK_SINCE = 6
+"""The first version of the peer protocol that supports the OldestBlock message."""
+BOUND_RELAY_SINCE = 6
+"""The first version of the peer protocol in which a node checks a PROPOSAL's
+transaction hashes before it passes them on.
+"""
+MAX_TRANSACTION_BYTES = 131_072
+"""Maximum size of a transaction that is sent outside a block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +60,15 @@ class Status:
     """False if the sender cannot sign, because its safety log (its on-disk list of
     signed messages) is missing or belongs to another node.
     """
+
+
+@dataclass(frozen=True, slots=True)
+class OldestBlock:
+    """The lowest height from which the sender has all blocks. A node that lacks early
+    blocks sends it on connecting, and whenever a peer requests one of them.
+    """
+
+    height: int
 
 
 @dataclass(frozen=True, slots=True)

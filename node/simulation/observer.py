@@ -27,10 +27,10 @@ from chandlery.node.consensus.round_state import (
 from chandlery.node.driver.commits import MAX_UNWRITTEN
 from chandlery.node.driver.context import MAX_BODIES, MAX_OPEN
 from chandlery.node.driver.driver import Driver
+from chandlery.node.driver.fetching import MAX_STASHED
 from chandlery.node.driver.loop import MAX_QUEUED
 from chandlery.node.driver.peers import MAX_SERVING
 from chandlery.node.driver.ports import WireMessage
-from chandlery.node.driver.proposals import MAX_STASHED
 from chandlery.node.driver.signatures import MAX_OBSERVED_VALIDATORS
 from chandlery.node.driver.transactions import MAX_WAITING
 from chandlery.node.gossip.catch_up import MAX_BUFFERED_BLOCKS, MAX_PEERS

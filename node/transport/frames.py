@@ -34,6 +34,7 @@ from chandlery.node.consensus.codec import (
 )
 from chandlery.node.consensus.messages import (
     Message,
+    PrepareMessage,
     ProposalMessage,
     RoundChangeMessage,
 )
@@ -46,6 +47,7 @@ from chandlery.node.gossip.messages import (
     MAX_OBSERVED_SIGNATURES,
     MAX_RECORDS,
     MAX_WAIT_MS,
+    OLDEST_BLOCK_SINCE,
     RECORDS_SINCE,
     BlockByDigest,
     Blocks,
@@ -56,6 +58,7 @@ from chandlery.node.gossip.messages import (
     GetSignatures,
     GetTransactions,
     NodeRecords,
+    OldestBlock,
     Signatures,
     Status,
     TransactionBatch,
@@ -199,6 +202,7 @@ class FrameKind(IntEnum):
     COLLECT_SIGNATURES = 12
     COLLECTED_SIGNATURES = 13
     NODE_RECORDS = 14
+    OLDEST_BLOCK = 15
 
 
 SINCE: dict[type, int] = {
@@ -206,6 +210,7 @@ SINCE: dict[type, int] = {
     CollectSignatures: 3,
     CollectedSignatures: 3,
     NodeRecords: RECORDS_SINCE,
+    OldestBlock: OLDEST_BLOCK_SINCE,
 }
 """For each message type that older releases lack, the peer protocol version that
 introduced it.
@@ -343,6 +348,17 @@ def _first_status(data: bytes) -> Received | None:
     return Received(status, unpacker.tell(), 1)
 
 
+def claimed_height(known: int, peer: Address, message: WireMessage) -> int:
+    """Return the height that `peer` claims after sending `message`, given its previous
+    claim. Its PREPAREs count too, because they arrive more often than its status.
+    """
+    if isinstance(message, Status):
+        return message.height
+    if isinstance(message, PrepareMessage) and message.signed.author == peer:
+        return max(known, message.signed.payload.height - 1)
+    return known
+
+
 def cost_of(message: WireMessage) -> int:
     """Return a message's rate-limit cost, which is 1 for most types."""
     match message:
@@ -389,6 +405,8 @@ def _fields(message: WireMessage) -> tuple[Any, ...]:
             return (FrameKind.GET_SIGNATURES, request_id, validator)
         case Signatures(request_id, messages):
             return (FrameKind.SIGNATURES, request_id, messages)
+        case OldestBlock(height):
+            return (FrameKind.OLDEST_BLOCK, height)
         case Unlinked(validators):
             return (FrameKind.UNLINKED, b"".join(validators))
         case CollectSignatures(request_id, validator, asked, wait_ms):
@@ -472,6 +490,10 @@ def _signatures(reader: Reader) -> Signatures:
     )
 
 
+def _oldest_block(reader: Reader) -> OldestBlock:
+    return OldestBlock(reader.number())
+
+
 def _unlinked(reader: Reader) -> Unlinked:
     return Unlinked(_addresses(reader))
 
@@ -520,6 +542,7 @@ FIELDS: dict[int, int] = {
     FrameKind.COLLECT_SIGNATURES: 4,
     FrameKind.COLLECTED_SIGNATURES: 3,
     FrameKind.NODE_RECORDS: 2,
+    FrameKind.OLDEST_BLOCK: 1,
 }
 MAX_FIELDS = 1 + max(FIELDS.values())
 MAX_KIND = int(max(FIELDS))
@@ -538,6 +561,7 @@ DECODERS: dict[int, Callable[[Reader], WireMessage]] = {
     FrameKind.COLLECT_SIGNATURES: _collect_signatures,
     FrameKind.COLLECTED_SIGNATURES: _collected_signatures,
     FrameKind.NODE_RECORDS: _node_records,
+    FrameKind.OLDEST_BLOCK: _oldest_block,
 }
 
 

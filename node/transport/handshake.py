@@ -61,7 +61,7 @@ NONCE_BYTES = 32
 HELLO_FIELDS = 7
 
 
-NEWEST_WIRE = 5
+NEWEST_WIRE = 6
 """The newest peer protocol version that this release understands.
 
 Increase this number for each new message type (`frames.SINCE`) and each hard fork

@@ -3,6 +3,8 @@
 Token bucket rates, message costs and penalties are in `rate_limits.py`.
 """
 
+from chandlery.node.gossip.messages import MAX_TRANSACTION_BYTES
+
 # Message sizes
 
 MAX_HELLO_BYTES = 512
@@ -18,7 +20,7 @@ MAX_REFUSAL_BYTES = 256
 MAX_FRAME_BYTES = 8_000_000
 """Maximum size of a peer's WebSocket message, which may hold several frames."""
 MAX_FRAMES_PER_MESSAGE = 4_096
-MAX_ITEM_BYTES = 131_072
+MAX_ITEM_BYTES = MAX_TRANSACTION_BYTES
 """Maximum size of one transaction in a batch."""
 
 # Unauthenticated connections

@@ -47,7 +47,7 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.config import P2pConfig
 from chandlery.node.consensus.codec import VoteDecoder
-from chandlery.node.consensus.messages import PrepareMessage, ProposalMessage
+from chandlery.node.consensus.messages import ProposalMessage
 from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
 from chandlery.node.gossip.messages import Status, TransactionBatch
 from chandlery.node.gossip.records import AddressBook, RecordKind
@@ -66,6 +66,7 @@ from chandlery.node.transport.frames import (
     ConsensusIntake,
     FrameError,
     FramePriority,
+    claimed_height,
     decode,
     encode,
     pass_over,
@@ -229,6 +230,7 @@ class Mesh:
         self._invited, self._revoked = invited, revoked
         self._poll: asyncio.TimerHandle | None = None
         self._peers: dict[Address, Peer] = {}
+        self._own_height = 0
         self.book = AddressBook()
         """The endpoints that other nodes have announced.
         `node.driver.links.PeerExchange` adds the entries.
@@ -299,6 +301,8 @@ class Mesh:
     def broadcast(self, message: WireMessage) -> None:
         if isinstance(message, ProposalMessage):
             self._votes.expect(message.signed.payload)
+        elif isinstance(message, Status):
+            self._own_height = message.height
         if self._peers:
             self._enqueue(list(self._peers.values()), message)
 
@@ -600,15 +604,11 @@ class Mesh:
                 yield item.cost
                 continue
             self.count.received(message, item.size)
+            peer.height = claimed_height(peer.height, peer.address, message)
             if isinstance(message, Status):
-                peer.height = message.height
-                self.slots.on_height(message.height, time.monotonic())
-            # Also update the peer's height from its PREPARE votes, which arrive more
-            # often than its status messages.
-            elif isinstance(message, PrepareMessage):
-                vote = message.signed
-                if vote.author == peer.address:
-                    peer.height = max(peer.height, vote.payload.height - 1)
+                # A peer's height counts as progress only while blocks follow it.
+                height = min(message.height, self._own_height + 1)
+                self.slots.on_height(height, time.monotonic())
             if peer.is_inbound_follower and isinstance(message, TransactionBatch):
                 yield from self._in_parts(peer, message.transactions)
             else:

@@ -21,9 +21,9 @@ from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.driver.commits import INDEX_BATCH_BLOCKS, WRITE_AFTER_S
 from chandlery.node.driver.context import Alarm, DriverPorts, DriverSettings
 from chandlery.node.driver.driver import Driver
+from chandlery.node.driver.fetching import ADMISSION_S
 from chandlery.node.driver.heads import BlockAndReceipts
 from chandlery.node.driver.ports import Lanes, WireMessage
-from chandlery.node.driver.proposals import ADMISSION_S
 from chandlery.node.driver.transactions import (
     AFTER_COMMIT_MS,
     STATUS_MIN_INTERVAL_MS,

@@ -1,0 +1,230 @@
+"""Runs block sync, and judges from the peers' claims whether this node is behind."""
+
+import logging
+from dataclasses import replace
+
+from chandlery.node.chain.binding import BodyMismatch
+from chandlery.node.driver.commits import Commits
+from chandlery.node.driver.context import Context
+from chandlery.node.gossip.catch_up import (
+    Apply,
+    Ask,
+    CatchUp,
+    CertifiedBlock,
+    Checks,
+    SyncEffect,
+    SyncLimits,
+)
+from chandlery.node.gossip.messages import (
+    Blocks,
+    OldestBlock,
+    Status,
+)
+from chandlery.node.primitives.types import Address
+
+log = logging.getLogger(__name__)
+
+STATUS_INTERVALS = 5
+"""Maximum age of a peer's status message, in status intervals. Older messages are
+ignored when this node checks whether it has the network's newest block.
+"""
+OVERDUE_PERIODS = 3
+"""If this node's newest block is older than this number of empty block periods, the
+network is assumed to have a newer block.
+"""
+
+
+class SyncRunner:
+    """Runs the block sync state machine (`node.gossip.catch_up`): sends its block
+    requests to peers and commits the downloaded blocks.
+    """
+
+    def __init__(self, context: Context, commits: Commits) -> None:
+        self._context = context
+        self._commits = commits
+        settings = context.settings
+        self.machine = CatchUp(
+            context.head.header,
+            context.head.validators,
+            Checks(context.domain, context.ports.verifier, context.rules),
+            SyncLimits(settings.sync_grace_ms, settings.sync_timeout_ms),
+        )
+        self._alarm = context.alarm(self._on_due)
+        self._reported: dict[Address, tuple[int, int]] = {}
+        """For each connected peer, the block height in its last status message and the
+        time at which that message arrived.
+        """
+
+    def is_at_head(self) -> bool:
+        """Return whether this node has evidence that it holds the network's newest
+        block.
+
+        It is enough if a quorum of validators reports no newer block. Without such a
+        quorum, three conditions must all hold:
+
+        - This node's newest block has a recent timestamp.
+        - At least one peer reports no newer block.
+        - This node has received a block since it started, so its peers are not stale. A
+          non-validator is exempt from this condition if a validator reports no newer
+          block.
+        """
+        context = self._context
+        if self.is_syncing() or self.target() > self._level_height:
+            return False
+        if self._is_level_with_quorum():
+            return True
+        peers = self._level_peers()
+        has_validator = any(peer in context.head.validators for peer in peers)
+        follows_validator = has_validator and not context.is_validator
+        is_fed = bool(peers) and (context.has_new_block or follows_validator)
+        return is_fed and self._is_head_recent()
+
+    def target(self) -> int:
+        """Return the highest plausible height of the network."""
+        proven = self._context.height + int(self.machine.is_applying)
+        return max([proven, *self._claims_ahead().values()])
+
+    def is_syncing(self) -> bool:
+        """Return whether this node downloads missing blocks, or cannot get them."""
+        is_downloading = self.machine.is_active and self.target() > self._context.height
+        return is_downloading or self.needs_snapshot()
+
+    def needs_snapshot(self) -> bool:
+        """Return whether peers are ahead, but none of them has the next block."""
+        if self.machine.is_applying or not self._claims_ahead():
+            return False
+        ahead = [p for p, h in self._heights().items() if h > self._context.height]
+        return all(map(self.machine.lacks_next, ahead))
+
+    def _claims_ahead(self) -> dict[Address, int]:
+        """Return the heights above this node's that no better source contradicts.
+
+        Blocks are requested from any peer that claims to have them. But the node's
+        status ignores all claims if a quorum reports no newer block, and those of
+        inbound followers if a validator or a dialled peer reports a height.
+        """
+        context, heights = self._context, self._heights()
+        if not self.machine.is_applying:
+            if self._is_level_with_quorum():
+                return {}
+            preferred = {
+                peer.address: heights[peer.address]
+                for peer in context.ports.network.peers()
+                if peer.address in heights
+                and (peer.address in context.head.validators or not peer.inbound)
+            }
+            heights = preferred or heights
+        return {peer: at for peer, at in heights.items() if at > context.height}
+
+    def _is_level_with_quorum(self) -> bool:
+        """Return whether a quorum of validators reports no newer block."""
+        context, validators = self._context, self._context.head.validators
+        others = sum(peer in validators for peer in self._level_peers())
+        # A sole validator that has lost its data may not know of later validators.
+        is_sure = others > 0 or context.ports.safety.load().can_sign
+        return others + int(context.is_validator and is_sure) >= validators.quorum
+
+    def _level_peers(self) -> list[Address]:
+        return [p for p, at in self._heights().items() if at <= self._level_height]
+
+    @property
+    def _level_height(self) -> int:
+        # Allow peers to be one block ahead while the chain is growing, because some
+        # peer always commits each block a moment before this node does.
+        return self._context.height + int(self._context.has_new_block)
+
+    def _heights(self) -> dict[Address, int]:
+        """Return the heights that the connected peers have reported recently."""
+        max_age_ms = STATUS_INTERVALS * self._context.settings.status_interval_ms
+        since_ms = self._context.now_ms - max_age_ms
+        return {p: at for p, (at, at_ms) in self._reported.items() if at_ms >= since_ms}
+
+    def _is_head_recent(self) -> bool:
+        """Return whether this node's newest block is recent.
+
+        The block's timestamp is used rather than its arrival time, because block sync
+        may have just delivered an old block.
+        """
+        context, consensus = self._context, self._context.consensus
+        age_s = context.ports.clock.wall_s() - context.head.header.timestamp
+        periods_s = OVERDUE_PERIODS * consensus.empty_block_period_ms / 1000
+        return age_s <= periods_s + consensus.max_clock_drift_s
+
+    def resume(self) -> None:
+        """Continue block sync from the current chain head, using the validation rules
+        that apply to the next block.
+        """
+        head, now_ms = self._context.head, self._context.now_ms
+        if self.machine.checks.rules is not (rules := self._context.rules):
+            self.machine.checks = replace(self.machine.checks, rules=rules)
+        self.machine.limits = self._limits()
+        self._perform(self.machine.on_head(head.header, head.validators, now_ms))
+
+    def _limits(self) -> SyncLimits:
+        """Return the timeouts for block sync.
+
+        A node that receives the validators' votes normally commits each block by
+        itself, a moment after its peers. It therefore waits for a grace period before
+        requesting a block. Any other node requests new blocks immediately.
+        """
+        settings = self._context.settings
+        hears_quorum = self._context.is_validator or self._follows_quorum()
+        grace_ms = settings.sync_grace_ms if hears_quorum else 0
+        return SyncLimits(grace_ms, settings.sync_timeout_ms)
+
+    def _follows_quorum(self) -> bool:
+        """Return whether this non-validator is connected to every validator.
+
+        Only then does it receive every PROPOSAL, because the validators take turns to
+        propose.
+        """
+        validators = self._context.head.validators
+        peers = self._context.ports.network.peers()
+        return sum(p.address in validators for p in peers) == len(validators)
+
+    def on_status(self, peer: Address, status: Status) -> None:
+        """Handle the height that a peer reports."""
+        now_ms = self._context.now_ms
+        self._reported[peer] = status.height, now_ms
+        if self.machine.concerns(peer, status.height):
+            self._perform(self.machine.on_status(peer, status.height, now_ms))
+
+    def on_oldest(self, peer: Address, oldest: OldestBlock) -> None:
+        """Handle a peer's announcement of its oldest block."""
+        self._perform(self.machine.on_oldest(peer, oldest.height, self._context.now_ms))
+
+    def on_blocks(self, peer: Address, answer: Blocks) -> None:
+        """Handle a peer's response to a block request."""
+        self._perform(self.machine.on_blocks(peer, answer, self._context.now_ms))
+
+    def on_disconnected(self, peer: Address) -> None:
+        """Forget a disconnected peer, and send its unanswered block request to another
+        peer.
+        """
+        self._reported.pop(peer, None)
+        self._perform(self.machine.on_disconnected(peer, self._context.now_ms))
+
+    def _on_due(self) -> None:
+        self._perform(self.machine.on_tick(self._context.now_ms))
+
+    def _perform(self, effects: list[SyncEffect]) -> None:
+        network = self._context.ports.network
+        for effect in effects:
+            if isinstance(effect, Ask):
+                network.send(effect.peer, effect.request)
+            elif isinstance(effect, Apply):
+                self._context.tasks.spawn(self._apply(effect.certified))
+            else:
+                log.warning("peer 0x%s: %s", effect.peer.hex(), effect.reason)
+                network.report(effect.peer, effect.reason)
+        self._alarm.set(self.machine.deadline_ms())
+
+    async def _apply(self, certified: CertifiedBlock) -> None:
+        try:
+            await self._commits.commit_synced(certified)
+        except BodyMismatch as error:
+            # If the head has moved meanwhile, the machine is applying another block,
+            # which may be from an honest peer.
+            if certified.block.header.number == self._context.height + 1:
+                now_ms = self._context.now_ms
+                self._perform(self.machine.on_apply_failed(str(error), now_ms))
