@@ -14,7 +14,6 @@ import logging
 import os
 import platform
 import resource
-import shutil
 import signal
 import threading
 from collections.abc import AsyncIterator, Callable
@@ -77,6 +76,7 @@ from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.cache import ResponseCache
 from chandlery.node.rpc.scheduler import RequestScheduler
 from chandlery.node.rpc.service import RpcService
+from chandlery.node.storage.data_folders import set_aside
 from chandlery.node.storage.directory import (
     StateDirectory,
     check_access,
@@ -171,10 +171,7 @@ def open_state(
     if digest == (stored.digest if stored else genesis.digest):
         return executor
     executor.close()
-    aside = folder.with_name(f"{folder.name}.damaged")
-    shutil.rmtree(aside, ignore_errors=True)
-    folder.rename(aside)
-    folder.mkdir()
+    aside = set_aside(folder, "damaged")
     newest = store.head()
     log.warning(
         "the state of block %d does not belong to the block log, which ends at block "

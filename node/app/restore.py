@@ -3,130 +3,57 @@
     with staged_snapshot(path, directory, genesis, executor_config) as staged:
         staged.install(distrust_log=True)
 
-Only the genesis file is trusted. Every block must carry a commit certificate from the
-validator set that results from the blocks before it. Its transactions and receipts must
-match its header. The state must match the state root in the last header. If a snapshot
-omits blocks, verification assumes that former validator sets remain honest, as
-`node.chain.proofs.verify_finality` does.
+The blocks are verified against the genesis file (`node.app.chain_verifier`), and the
+state must match the state root in the last header. A restore adds to what the node has:
+`node.app.salvage` finds the blocks and the state that the node keeps.
 
 Everything is built in a separate folder. The node's files are untouched until
 `StateDirectory.adopt` commits the restore with one rename.
 """
 
-import logging
 import secrets
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from chandlery.node.chain.block import Block, Header
-from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.validators import (
-    CommitCertificate,
-    Secp256k1Verifier,
-    SigningDomain,
-    ValidatorSet,
-    signers_between,
-    successors,
-    validate_certificate,
+from chandlery.node.app.chain_verifier import ChainVerifier as ChainVerifier
+from chandlery.node.app.salvage import (
+    DISCARD,
+    RestoreRefused,
+    intact_state_height,
+    salvage_blocks,
 )
-from chandlery.node.config import ExecutorConfig
-from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.ports import StorageFailed
+from chandlery.node.app.salvage import MAX_HEIGHT as MAX_HEIGHT
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.config import ExecutorConfig, NodeConfig
 from chandlery.node.execution.chunks import ANCESTORS, ChunkInvalid
-from chandlery.node.execution.select import choose, list_root, open_importer
-from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.execution.select import choose, open_importer
 from chandlery.node.storage.block_export import export_blocks
-from chandlery.node.storage.block_store import IDENTITY_BYTES, SqliteBlockStore
-from chandlery.node.storage.directory import StateDirectory, staging_folder
+from chandlery.node.storage.block_store import (
+    BLOCKS_FILE,
+    IDENTITY_BYTES,
+    SqliteBlockStore,
+)
+from chandlery.node.storage.directory import StateDirectory, staging_folder, unstage
 from chandlery.node.storage.snapshot_file import (
-    BlockRecord,
     Manifest,
+    PreimagePart,
     SnapshotInvalid,
     SnapshotReader,
     StatePart,
 )
 
-log = logging.getLogger("chandlery")
 
-MAX_HEIGHT = 2**63 - 1
-
-
-class ChainVerifier:
-    """Verifies a snapshot's blocks in ascending order, starting from the genesis block.
-    Heights may be skipped, because a snapshot need not contain every block.
+@dataclass(frozen=True, slots=True)
+class RestorePlan:
+    """The outcome of a restore. The node has every block from `oldest` to `height`, and
+    `changes` describes the restore to the operator.
     """
 
-    def __init__(self, genesis: Genesis) -> None:
-        self._genesis = genesis
-        self._domain = SigningDomain(genesis.chain_id, genesis.digest)
-        self._signers = genesis.validators
-        self.head: Header = genesis.header
-        self.digests: deque[Hash32] = deque([genesis.digest], ANCESTORS)
-        """The hashes of the last verified block and its consecutive ancestors, newest
-        first. The list restarts whenever the snapshot skips a height.
-        """
-
-    def verify(self, record: BlockRecord) -> FinalBlock:
-        """Check the next block. Raises SnapshotInvalid."""
-        what = f"the block after block {self.head.number}"
-        try:
-            block = Block.decode(record.block)
-            what = f"block {block.header.number}"
-            self._check_link(block.header)
-            self._check_certificate(block.header, record.certificate)
-            _check_body(block, record)
-            signers = self._next_signers(block.header, record.validators)
-        except ValueError as error:
-            raise SnapshotInvalid(f"{what} is invalid: {error}") from error
-        if block.header.number > self.head.number + 1:
-            self.digests.clear()
-        self.digests.appendleft(block.digest)
-        self.head, self._signers = block.header, signers
-        receipts = tuple(record.receipts)
-        return FinalBlock(
-            block, receipts, signers, (), record.block, record.certificate
-        )
-
-    def _check_link(self, header: Header) -> None:
-        before = self.head
-        if header.number <= before.number or (not before.number and header.number > 1):
-            raise ValueError("it is out of order")
-        if header.number == before.number + 1 and header.parent_hash != before.digest:
-            raise ValueError("it does not follow its parent")
-
-    def _check_certificate(self, header: Header, encoded: bytes) -> None:
-        certificate = CommitCertificate.decode(encoded)
-        if (certificate.height, certificate.digest) != (header.number, header.digest):
-            raise ValueError("the certificate is of another block")
-        signers = signers_between(
-            self._genesis.continued, self.head.number, header.number, self._signers
-        )
-        validate_certificate(certificate, signers, self._domain, Secp256k1Verifier())
-
-    def _next_signers(self, header: Header, joined: bytes) -> ValidatorSet:
-        if found := successors(self._genesis.continued, header.number, header.digest):
-            return found
-        if header.extra_data == self._signers.digest:
-            return self._signers
-        starts = range(0, len(joined), 20)
-        signers = ValidatorSet(tuple(Address(joined[at : at + 20]) for at in starts))
-        if signers.digest != header.extra_data:
-            raise ValueError("the validator set is not the one in its header")
-        return signers
-
-
-def _check_body(block: Block, record: BlockRecord) -> None:
-    if list_root(block.transactions) != block.header.transactions_root:
-        raise ValueError("the transactions are not those of its header")
-    if list_root(record.receipts) != block.header.receipts_root:
-        raise ValueError("the receipts are not those of its header")
-    # Check for empty transactions and receipts separately. An empty item does not
-    # change a trie's root, so the root checks above would not detect one.
-    if not all(block.transactions) or not all(record.receipts):
-        raise ValueError("a transaction or receipt is empty")
+    oldest: int
+    height: int
+    changes: list[str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,58 +67,90 @@ class StagedSnapshot:
     verifier: ChainVerifier
 
     def install(self, distrust_log: bool) -> int:
-        """Replace the node's blocks and state with those of the snapshot, and return
-        the node's new height. Blocks newer than the snapshot are kept.
+        """Add the snapshot's blocks to the node's, replace the node's state, and return
+        the node's new height.
 
         If `distrust_log` is set, the node's log of signed messages is moved aside. Set
         it if the node's directory may come from an old backup, because the log would
-        then lack recent signatures. Raises DirectoryInUse and StorageFailed.
+        then lack recent signatures. Raises DirectoryInUse, RestoreRefused and
+        StorageFailed.
         """
         with closing(StateDirectory.open(self.directory)) as opened:
-            with closing(SqliteBlockStore(self.folder / "blocks")) as store:
-                self._keep_newer_blocks(store)
-                if not distrust_log:
-                    with closing(SqliteBlockStore(self.directory / "blocks")) as old:
-                        store.set_identity(old.identity)
-                head = store.head()
+            plan = self.prepare()
+            if not distrust_log:
+                with (
+                    closing(SqliteBlockStore(self.folder / "blocks")) as store,
+                    closing(SqliteBlockStore(self.directory / "blocks")) as old,
+                ):
+                    store.set_identity(old.identity)
             opened.adopt(self.folder, distrust_log)
-        return head.height if head else 0
+        return plan.height
 
-    def _keep_newer_blocks(self, store: SqliteBlockStore) -> None:
-        first = self.manifest.height + 1
-        with ExitStack() as stack:
-            try:
-                old = stack.enter_context(
-                    export_blocks(self.directory / "blocks", self.genesis)
+    def prepare(
+        self,
+        config: NodeConfig | None = None,
+        discard: bool = False,
+        progress: Callable[[str], None] = lambda _: None,
+    ) -> RestorePlan:
+        """Combine the staged data with the node's own, unless `discard` is set. The
+        node's state is considered only if `config` is given.
+
+        Call this once, with the node's directory locked, before `StateDirectory.adopt`.
+        Raises RestoreRefused and StorageFailed.
+        """
+        with closing(SqliteBlockStore(self.folder / "blocks")) as store:
+            changes = [
+                f"the snapshot has blocks {store.oldest} to {self.manifest.height}"
+            ]
+            if discard:
+                changes.append("the node's own blocks and state are discarded")
+            else:
+                own = self.directory / "blocks"
+                changes += salvage_blocks(own, store, self.verifier, progress)
+                changes.append(self._choose_state(store, config, progress))
+            if config and config.storage.keep_blocks:
+                store.delete([], deleted_below=1)  # Pruning must revisit old heights.
+            elif store.oldest > 1:
+                changes.append(
+                    f"the history before block {store.oldest} is incomplete; restoring "
+                    "a snapshot of an unpruned node completes it"
                 )
-            except StorageFailed:
-                # The node's old block store is missing or damaged, so there are no
-                # newer blocks to keep. This is not an error: a damaged store is the
-                # usual reason for a restore.
-                return
-            batches = (
-                old.between(first, MAX_HEIGHT) if old.oldest <= first else iter(())
+            head = store.head()
+            return RestorePlan(store.oldest, head.height if head else 0, changes)
+
+    def _choose_state(
+        self,
+        store: SqliteBlockStore,
+        config: NodeConfig | None,
+        progress: Callable[[str], None],
+    ) -> str:
+        """Keep the node's state if it holds more than the snapshot's and can be brought
+        up to date. Return a description of the choice.
+        """
+        height, scratch = self.manifest.height, self.folder / "state" / "check"
+        if config is not None:
+            lowest = max(store.oldest, 1 if config.storage.archive else height + 1)
+            own = intact_state_height(
+                config, self.genesis, store, lowest, scratch, progress
             )
-            for finals in _readable(batches, self.verifier):
-                store.append_verified(finals)
-
-
-def _readable(
-    batches: Iterator[list[BlockRecord]], verifier: ChainVerifier
-) -> Iterator[list[FinalBlock]]:
-    """Verify and yield batches of blocks. Stop with a warning at the first batch that
-    contains a damaged block.
-    """
-    try:
-        for batch in batches:
-            yield [verifier.verify(record) for record in batch]
-    except (SnapshotInvalid, StorageFailed) as error:
-        log.warning("not all of the node's newer blocks can be kept: %s", error)
+            if own is not None:
+                unstage(self.folder, "state")
+                return (
+                    f"the node keeps its own state, which is intact at block {own}, "
+                    "and executes any later blocks when it starts"
+                )
+        if height + 1 < store.oldest:
+            raise RestoreRefused(
+                f"the snapshot is too old: it ends at block {height}, and the node has "
+                f"later blocks, but lacks block {store.oldest - 1} and a usable state. "
+                f"Restore a snapshot of block {store.oldest - 1} or later. {DISCARD}"
+            )
+        return f"the state comes from the snapshot, and has no history before {height}"
 
 
 def has_blocks(directory: Path, genesis: Genesis) -> bool:
     """Return whether a folder has a non-empty block log. Raises StorageFailed."""
-    if not (directory / "blocks").exists():
+    if not (directory / "blocks" / BLOCKS_FILE).exists():
         return False
     with export_blocks(directory / "blocks", genesis) as blocks:
         return any(blocks.between(1, 1))
@@ -252,6 +211,8 @@ def _import(
             if isinstance(part, StatePart):
                 for importer in importers:
                     importer.add(*part)
+            elif isinstance(part, PreimagePart):
+                store.add_preimages(part.values)
             else:
                 store.append_verified(map(verifier.verify, part))
             progress(f"verified {reader.percent} %")

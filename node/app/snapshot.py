@@ -1,13 +1,15 @@
 """Takes a snapshot of a node, running or stopped (`node.storage.snapshot_file`).
 
-A snapshot has the state after one block, and the blocks up to that one. It has nothing
-that is private to the node: no key, password, safety log or pending transaction.
+A snapshot has the state after one block, the blocks up to that one, and the node's
+files (`node.app.node_files`). It has secrets only on request. It never has the safety
+log, which is outdated as soon as the node signs again.
 """
 
 import time
 from base64 import b64decode
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -16,6 +18,7 @@ from chandlery.common.commands import CommandError, Exit
 from chandlery.common.endpoints import url_here
 from chandlery.common.jsonrpc import RpcAnswerError, call
 from chandlery.node.app.main import open_state, state_settings
+from chandlery.node.app.node_files import pack_files
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.config import NodeConfig
 from chandlery.node.driver.recovery import check_replayable
@@ -34,6 +37,7 @@ from chandlery.node.storage.directory import DirectoryInUse, StateDirectory
 from chandlery.node.storage.snapshot_file import (
     Manifest,
     Part,
+    PreimagePart,
     StatePart,
     write_snapshot,
 )
@@ -55,17 +59,19 @@ def take_snapshot(
     blocks: int | None = None,
     endpoint: str | None = None,
     progress: Progress = lambda _: None,
+    keys: bool = False,
 ) -> tuple[Manifest, int]:
-    """Write a snapshot file of the node's state and blocks.
+    """Write a snapshot file of the node's state, blocks and files.
 
     The argument `blocks` limits the snapshot to that number of newest blocks. The
     argument `endpoint` overrides the private JSON-RPC URL from node.toml; it is used
-    only if the node is running.
+    only if the node is running. With `keys`, the snapshot includes the node's secrets.
 
     Return the snapshot's manifest and a block height. From that height on, the snapshot
     contains every block. Raises CommandError, StorageFailed and ExecutorFailed.
     """
     genesis = load_genesis(config.directory)
+    files = pack_files(config, keys)
     with ExitStack() as stack:
         try:
             directory = stack.enter_context(
@@ -81,19 +87,25 @@ def take_snapshot(
         if not log.has(manifest.height, manifest.digest):
             raise CommandError(
                 f"the node that answered does not belong to {config.directory}: name "
-                "its JSON-RPC address with --endpoint"
+                "its JSON-RPC address with --rpc"
             )
         count = max(blocks or manifest.height, ANCESTORS)
         first = max(log.oldest, manifest.height - count + 1)
         if first > max(1, manifest.height - ANCESTORS + 1):
             raise CommandError("the node has just pruned needed blocks; try again")
-        parts = _parts(read, log, range(first, manifest.height + 1), progress)
-        write_snapshot(path, manifest, stack.enter_context(closing(parts)))
+        heights = range(first, manifest.height + 1)
+        # A full backup also has the blocks that a restore kept below a gap.
+        start = first if blocks else 1
+        parts = stack.enter_context(
+            closing(_parts(read, log, start, heights, progress))
+        )
+        manifest = replace(manifest, files=files)
+        write_snapshot(path, manifest, parts, is_secret=keys)
     return manifest, first
 
 
 def _parts(
-    read: ReadChunk, log: BlockExport, heights: range, progress: Progress
+    read: ReadChunk, log: BlockExport, start: int, heights: range, progress: Progress
 ) -> Generator[Part, None, None]:
     cursor: bytes | None = START
     size = 0
@@ -103,10 +115,11 @@ def _parts(
         size += len(accounts)
         progress(f"state: {size / 1e6:,.0f} MB")
     written = 0
-    for batch in log.batches(heights[0], heights[-1]):
+    for batch in log.batches(start, heights[-1]):
         yield batch
         written += len(batch)
         progress(f"blocks: {written:,} of about {len(heights):,}")
+    yield from map(PreimagePart, log.preimages(below=heights[0]))
 
 
 def _state_of_stopped(

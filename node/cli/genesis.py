@@ -117,6 +117,7 @@ def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
 def run_agree(arguments: argparse.Namespace) -> int:
     """Derive the genesis, install it in the user's node, and print its hash."""
     from chandlery.node.networks.founding import agree, read_lines, settle
+    from chandlery.node.storage.directory import may_have_signed
 
     founders = read_lines(arguments.lines)
     if not 1 <= arguments.chain_id < 2**53:
@@ -131,7 +132,9 @@ def run_agree(arguments: argparse.Namespace) -> int:
     node = arguments.node or _own_node(founders)
     if node is not None:
         _check_is_founder(node, founders)
-        settle(node, genesis, founders)
+        # No key can have signed on a chain that has not begun.
+        has_begun = genesis.timestamp <= time.time()
+        settle(node, genesis, founders, has_begun and may_have_signed(node))
     if arguments.out is not None:
         _write(arguments.out, genesis)
     digest = "0x" + genesis.digest.hex()

@@ -18,10 +18,11 @@ from chandlery.common.endpoints import url_here
 from chandlery.node.cli.node import add_rpc_arguments, rpc_settings
 
 if TYPE_CHECKING:
-    from chandlery.node.app.restore import StagedSnapshot
+    from chandlery.node.app.node_files import FilePlan
     from chandlery.node.chain.genesis import Genesis
     from chandlery.node.networks.founding import Founder
     from chandlery.node.networks.repair import NodeAddresses
+    from chandlery.node.primitives.secp256k1 import PrivateKey
 
 
 TIMEOUT_S = 10.0
@@ -92,9 +93,9 @@ def run(arguments: argparse.Namespace) -> int:
     """Create the node if it does not exist, print its URLs, and run it."""
     from chandlery.node.app.main import run_node
     from chandlery.node.config import load_config
-    from chandlery.node.networks.founding import read_lines, settle
-    from chandlery.node.networks.repair import place_in
-    from chandlery.node.storage.keystore import KEY_FILE, node_address
+    from chandlery.node.networks.founding import read_lines
+    from chandlery.node.networks.repair import place_in, with_continuations
+    from chandlery.node.storage.keystore import node_address
 
     directory: Path = arguments.directory or _default_directory()
     place = place_in(Path(arguments.genesis), directory)
@@ -102,17 +103,9 @@ def run(arguments: argparse.Namespace) -> int:
         raise CommandError("give a node to follow with --peer 0x...@HOST:PORT")
     peers = read_lines(arguments.peer or (place.peers if place else ()))
     genesis, shop = _genesis(arguments.genesis)
+    genesis = with_continuations(genesis, directory, Path(arguments.genesis))
     _confirm(genesis, arguments.hash, is_file="://" not in arguments.genesis)
-    with ExitStack() as stack:
-        # Verify the snapshot before creating the node, so that an invalid snapshot does
-        # not leave a half-created node directory.
-        staged = _stage(stack, arguments.snapshot, directory, genesis)
-        if not (directory / KEY_FILE).exists():
-            _make(arguments, directory, place, peers)
-        settle(directory, genesis, peers, is_returning=arguments.key is not None)
-        if staged is not None:
-            height = staged.install(distrust_log=False)
-            print(f"verified the snapshot; the node starts at block {height}")
+    _set_up(arguments, directory, place, peers, genesis)
     if shop is not None:
         (directory / "shop.json").write_text(json.dumps(shop) + "\n")
     config = load_config(directory)
@@ -141,28 +134,88 @@ def run(arguments: argparse.Namespace) -> int:
     return run_node(config)
 
 
-def _stage(
-    stack: ExitStack, snapshot: Path | None, directory: Path, genesis: "Genesis"
-) -> "StagedSnapshot | None":
-    """Verify a snapshot file and unpack it, ready to be installed. Return None if no
-    snapshot was given, or if the node already has blocks.
-    """
+def _set_up(
+    arguments: argparse.Namespace,
+    directory: Path,
+    place: "NodeAddresses | None",
+    peers: "list[Founder]",
+    genesis: "Genesis",
+) -> None:
+    """Create whatever the node's directory lacks."""
     from chandlery.node.app.restore import has_blocks, staged_snapshot
     from chandlery.node.cli.snapshots import progress_printer
-    from chandlery.node.config import load_config
+    from chandlery.node.networks.founding import settle
+    from chandlery.node.storage.directory import may_have_signed
+    from chandlery.node.storage.keystore import KEY_FILE
 
-    if snapshot is None:
-        return None
-    if has_blocks(directory, genesis):
+    key, snapshot = _given_key(arguments.key, directory), arguments.snapshot
+    if snapshot and has_blocks(directory, genesis):
         print(
             "the node has blocks, so the snapshot is not used; see `chandlery restore`"
         )
-        return None
-    executors = load_config(directory, may_be_new=True).executor
-    staging = staged_snapshot(
-        snapshot, directory, genesis, executors, progress_printer()
-    )
-    return stack.enter_context(staging)
+        snapshot = None
+    files = _files(snapshot, directory, key, peers)
+    with ExitStack() as stack:
+        # Verify the snapshot before creating the node, so that an invalid snapshot does
+        # not leave a half-created node directory.
+        staged = snapshot and stack.enter_context(
+            staged_snapshot(
+                snapshot,
+                directory,
+                genesis,
+                files.config(may_be_new=True).executor,
+                progress_printer(),
+            )
+        )
+        if not (directory / KEY_FILE).exists():
+            _make(arguments, directory, place, peers, key)
+        files.write()
+        settle(directory, genesis, peers, may_have_signed(directory))
+        if staged:
+            height = staged.install(distrust_log=False)
+            print(
+                f"verified the snapshot; the node starts at block {height}",
+                *files.changes,
+                sep="\n",
+            )
+    shop = Path(arguments.genesis, "shop.json")
+    if place and shop.exists() and not (directory / shop.name).exists():
+        (directory / shop.name).write_bytes(shop.read_bytes())
+
+
+def _given_key(path: Path | None, directory: Path) -> "PrivateKey | None":
+    """Load the key of `--key`, and refuse it if the directory has a different one."""
+    from chandlery.node.storage.keystore import KEY_FILE, load_key, node_address
+
+    has_key = (directory / KEY_FILE).exists()
+    if path is None or (has_key and not path.exists()):
+        return None  # Users repeat the command after they have put the backup away.
+    key = load_key(path, path.parent / "password")
+    if has_key and node_address(directory) != key.address:
+        raise CommandError(f"{directory} has another key: name a new folder with --dir")
+    return key
+
+
+def _files(
+    snapshot: Path | None,
+    directory: Path,
+    key: "PrivateKey | None",
+    peers: "list[Founder]",
+) -> "FilePlan":
+    """Select the files that the node takes from the snapshot: its own settings if it
+    made the snapshot, or the shop's address if one of its peers did.
+    """
+    from chandlery.node.app import node_files
+    from chandlery.node.storage.snapshot_file import read_manifest
+
+    backup = node_files.unpack_files(read_manifest(snapshot).files if snapshot else b"")
+    names: set[str] = set()
+    if backup.owner == (key.address if key else node_files.owner_of(directory)):
+        names = set(backup.contents) - {*node_files.KEY_FILES, "genesis.json"}
+    elif any(peer.address == backup.owner for peer in peers):
+        names = {"shop.json"}
+    chosen = {name: data for name, data in backup.contents.items() if name in names}
+    return node_files.missing_files(chosen, directory)
 
 
 def _is_started(network: Path, directory: Path) -> bool:
@@ -194,11 +247,11 @@ def _make(
     directory: Path,
     place: "NodeAddresses | None",
     peers: "list[Founder]",
+    key: "PrivateKey | None",
 ) -> None:
     """Create the node, choosing free ports where the default ones are unavailable."""
     from chandlery.common.ports import free_ports, is_taken
     from chandlery.node.networks.founding import create_node
-    from chandlery.node.storage.keystore import load_key
 
     settings = rpc_settings(arguments)
     if place is not None and place.rpc_port:
@@ -210,7 +263,6 @@ def _make(
     if endpoint.endswith(":0"):
         host = endpoint.removesuffix(":0")
         endpoint = f"{host}:{free_ports(1, host.strip('[]'))[0]}"
-    key = arguments.key and load_key(arguments.key, arguments.key.parent / "password")
     create_node(directory, endpoint, settings, key)
 
 

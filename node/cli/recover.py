@@ -11,11 +11,13 @@ have voted at that height, so the other validators must finalize that block with
 
 They cannot do so if a third or more of the validators lost their logs. The operators
 must then stop all nodes, and give each affected validator the height of the newest
-block that any node has.
+block that any node has. `node.storage.log_recovery` makes the decisions.
 """
 
 import argparse
+import sys
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 
     from chandlery.node.chain.genesis import Genesis
     from chandlery.node.primitives.types import Address
+    from chandlery.node.storage.block_store import SqliteBlockStore
+    from chandlery.node.storage.log_recovery import NodeFacts
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -49,6 +53,12 @@ def configure(parser: argparse.ArgumentParser) -> None:
         "HEIGHT; required except with --blocks",
     )
     parser.add_argument(
+        "--discard",
+        action="store_true",
+        help="forget this validator's votes above HEIGHT, because the later blocks are "
+        "lost on every node",
+    )
+    parser.add_argument(
         "--blocks",
         action="store_true",
         help="move damaged blocks aside, so that the node fetches the chain from its "
@@ -63,11 +73,8 @@ def run(arguments: argparse.Namespace) -> int:
     log that allows signing only above the chosen height. The old log is kept under
     another name.
     """
-    from chandlery.node.chain.genesis import load_genesis
-    from chandlery.node.storage.directory import StateDirectory
-    from chandlery.node.storage.keystore import node_address
-
-    directory: Path = arguments.directory
+    if arguments.discard and (arguments.above is None or arguments.blocks):
+        raise CommandError("--discard needs --above, and does not go with --blocks")
     if arguments.blocks:
         return _reset_blocks(arguments)
     if not arguments.i_understand:
@@ -80,27 +87,63 @@ def run(arguments: argparse.Namespace) -> int:
         )
     if arguments.above is not None and arguments.above < 0:
         raise CommandError("--above must be a height of 0 or more")
-    genesis = load_genesis(directory)
-    opened = StateDirectory.open(directory)
-    try:
-        _check_quorum_remains(directory, genesis, arguments.above)
-        known = opened.signed_before_restore(genesis.digest, node_address(directory))
-        _check_not_behind(directory, genesis, known.height)
-        height, kept = opened.recover(
-            genesis.digest,
-            node_address(directory),
-            arguments.above,
-            time.strftime("%Y%m%dT%H%M%SZ", time.gmtime()),
-        )
-    finally:
-        opened.close()
+    height, kept, silent = _replace_log(
+        arguments.directory, arguments.above, arguments.discard
+    )
     if arguments.json:
         print_json({"signs_above": height, "old_log": str(kept) if kept else None})
         return 0
     print(f"the node can sign again, but only above height {height}")
     if kept:
         print(f"the old log is kept as {kept}")
+    if silent:
+        print(f"next, run this command for {', '.join(silent)}, and start the nodes")
+    elif arguments.above is None:
+        print(
+            f"the other validators must produce block {height} without it; if they "
+            "cannot, stop all nodes and run again with --above"
+        )
+    else:
+        print(
+            f"the chain continues once a running node has block {height} and a quorum "
+            "can sign; `chandlery doctor` shows what is missing"
+        )
     return 0
+
+
+def _replace_log(
+    directory: Path, above: int | None, discard: bool
+) -> tuple[int, Path | None, list[str]]:
+    """Write the new safety log. Return the height above which the node signs, the old
+    log's path, and the names of other validators that still cannot sign.
+    """
+    from dataclasses import replace
+
+    from chandlery.node.chain.genesis import load_genesis
+    from chandlery.node.storage import log_recovery
+    from chandlery.node.storage.block_store import SqliteBlockStore
+    from chandlery.node.storage.directory import StateDirectory
+    from chandlery.node.storage.safety_log import Binding
+
+    genesis = load_genesis(directory)
+    with closing(StateDirectory.open(directory)) as opened:
+        with closing(
+            SqliteBlockStore.open(directory / "blocks", genesis.digest)
+        ) as store:
+            validators, identity = _validators(store, genesis), store.identity
+        node = _facts(directory.resolve(), genesis)
+        binding = Binding(identity, node.address, genesis.digest)
+        node = replace(node, votes=log_recovery.surviving_votes(directory, binding))
+        others = [o for o in _siblings(directory, genesis) if o.address != node.address]
+        state = log_recovery.plan_recovery(node, validators, above, others, discard)
+        stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        kept = opened.replace_safety_log(binding, state, stamp)
+    height = max([state.sign_above, *(other.height for other in others)]) + 1
+    return (
+        state.sign_above,
+        kept,
+        log_recovery.silent_validators(others, validators, height),
+    )
 
 
 def _reset_blocks(arguments: argparse.Namespace) -> int:
@@ -118,7 +161,7 @@ def _reset_blocks(arguments: argparse.Namespace) -> int:
     if not load_config(directory).p2p.peers:
         raise CommandError(
             f"{directory} has no peers to fetch the chain from ([p2p] peers in "
-            "node.toml): restore `blocks` from a backup",
+            "node.toml): restore it from a backup with `chandlery restore`",
             Exit.STORAGE,
         )
     genesis = load_genesis(directory)
@@ -130,7 +173,10 @@ def _reset_blocks(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json({"old_blocks": str(kept) if kept else None})
         return 0
-    print("the node fetches the chain from its peers when it is started")
+    print(
+        "the node fetches the chain from its peers when it is started; if they have "
+        "all pruned old blocks, run `chandlery restore` with a new snapshot first"
+    )
     if kept:
         print(f"the old blocks are kept as {kept} until you remove them")
     if is_returning(directory):
@@ -141,111 +187,49 @@ def _reset_blocks(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _check_quorum_remains(
-    directory: Path, genesis: "Genesis", above: int | None
-) -> None:
-    """Raise CommandError if recovering this validator would leave no quorum.
-
-    After recovery, the validator does not sign up to the block height `above`. By
-    default, that is the height of the next block. The other validators must be able to
-    finalize those blocks on their own.
-    """
-    from chandlery.node.chain.validators import faulty_max
-
-    height, members = _head(directory, genesis)
-    if faulty_max(len(members)) == 0:
-        # Every block needs this validator's signature. Another node can therefore have
-        # at most one block more than this validator has.
-        if above is None or above > height + (len(members) > 1):
-            raise CommandError(
-                f"every block needs this validator ({len(members)} in all), so it "
-                "must sign the next one: stop all nodes, find the newest block that "
-                "any of them holds, and run again with --above and that height (this "
-                f"node is at {height})",
-                Exit.REFUSED_FOR_SAFETY,
-            )
-    elif above is None:
-        others = _others_without_a_log(directory, genesis, members, height + 1)
-        if len(others) + 1 > faulty_max(len(members)):
-            names = ", ".join(other.name for other in others)
-            raise CommandError(
-                f"{names} cannot sign block {height + 1} either, so there would be no "
-                "quorum. Stop all nodes, find the newest block that any of them "
-                "holds, and run this command with --above and that height for each "
-                f"node that lost its log (this node is at {height})",
-                Exit.REFUSED_FOR_SAFETY,
-            )
-
-
-def _check_not_behind(directory: Path, genesis: "Genesis", signed: int) -> None:
-    """Raise CommandError if this validator was restored from a backup that is too old.
-
-    The argument `signed` is the highest block height at which the validator has signed.
-    The validator must not sign up to that height again. If the backup lacks those
-    blocks, the validator cannot help to rebuild them. A chain that needs every
-    validator would then stall.
-    """
-    from chandlery.node.chain.validators import faulty_max
-    from chandlery.node.storage.directory import DISTRUSTED_LOG
-
-    height, members = _head(directory, genesis)
-    if faulty_max(len(members)) == 0 and signed > height + 1:
-        raise CommandError(
-            f"this validator signed at height {signed}, but its blocks end at "
-            f"{height}: restore a snapshot of the node that has the newest block. Only "
-            "if no node has those blocks and you give them up, remove "
-            f"{directory / DISTRUSTED_LOG}",
-            Exit.REFUSED_FOR_SAFETY,
-        )
-
-
-def _head(directory: Path, genesis: "Genesis") -> "tuple[int, Sequence[Address]]":
-    """Return the height of the node's newest block, and the validators that must sign
-    the next block.
-    """
+def _validators(store: "SqliteBlockStore", genesis: "Genesis") -> "Sequence[Address]":
+    """Return the validators that must sign the block after the node's newest one."""
     from chandlery.node.chain.validators import successors
     from chandlery.node.primitives.types import Hash32
-    from chandlery.node.storage.block_store import SqliteBlockStore
 
-    store = SqliteBlockStore.open(directory / "blocks", genesis.digest)
-    try:
-        head = store.head()
-        height = head.height if head else 0
-        header = store.header_at(height)
-        next_ones = header and store.validators_of(Hash32(header.extra_data))
-        if header and (found := successors(genesis.continued, height, header.digest)):
-            next_ones = found
-        return height, (next_ones or genesis.validators).addresses
-    finally:
-        store.close()
+    head = store.head()
+    header = store.header_at(head.height) if head else None
+    if header is None:
+        return genesis.validators.addresses
+    found = successors(genesis.continued, header.number, header.digest)
+    found = found or store.validators_of(Hash32(header.extra_data))
+    return (found or genesis.validators).addresses
 
 
-def _others_without_a_log(
-    directory: Path, genesis: "Genesis", members: "Sequence[Address]", height: int
-) -> list[Path]:
-    """Return the directories of other validators that cannot sign at `height`.
-
-    For example, a validator cannot sign if it has lost its log of signed messages. Only
-    sibling directories of `directory` are checked; validators on other machines are
-    not.
-    """
-    from chandlery.node.storage.keystore import node_address
-    from chandlery.node.storage.safety_log import SafetyLogCorrupt, scan, state_of
+def _siblings(directory: Path, genesis: "Genesis") -> "list[NodeFacts]":
+    """Return the nodes of this chain that have the same parent directory."""
+    from chandlery.node.chain.genesis import GenesisError, load_genesis
+    from chandlery.node.storage.keystore import KeyFileError
 
     found = []
     for file in sorted(directory.resolve().parent.glob("*/node.toml")):
-        other = file.parent
-        if other == directory.resolve() or node_address(other) not in members:
-            continue
         try:
-            log = scan((other / "safety.log").read_bytes(), str(other))
-        except (OSError, SafetyLogCorrupt):
-            found.append(other)
-            continue
-        is_own = (log.binding.validator, log.binding.genesis_hash) == (
-            node_address(other),
-            genesis.digest,
-        )
-        if not is_own or state_of(log.payloads).sign_above >= height:
-            found.append(other)
+            is_node = file.with_name("VERSION").exists()
+            if is_node and load_genesis(file.parent).digest == genesis.digest:
+                found.append(_facts(file.parent, genesis))
+        except (GenesisError, KeyFileError, OSError) as error:
+            print(f"{file.parent} is not taken into account: {error}", file=sys.stderr)
     return found
+
+
+def _facts(directory: Path, genesis: "Genesis") -> "NodeFacts":
+    """Read the directory of a node, which may be running."""
+    from chandlery.node.consensus.safety import SafetyState
+    from chandlery.node.driver.ports import StorageFailed
+    from chandlery.node.storage.block_export import export_blocks
+    from chandlery.node.storage.keystore import node_address
+    from chandlery.node.storage.log_recovery import SAFETY_LOG, NodeFacts, read_votes
+
+    address = node_address(directory)
+    votes = read_votes(directory / SAFETY_LOG, genesis.digest, address)
+    try:
+        with export_blocks(directory / "blocks", genesis) as blocks:
+            bodies = frozenset(digest for _, digest, _ in blocks.bodies())
+            return NodeFacts(directory.name, address, blocks.newest(), votes, bodies)
+    except StorageFailed:  # A node without readable blocks cannot start or sign.
+        return NodeFacts(directory.name, address, 0, SafetyState(can_sign=False))

@@ -4,8 +4,9 @@ import argparse
 import sys
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import Any
 
 from chandlery.common.commands import (
     CommandError,
@@ -16,16 +17,19 @@ from chandlery.common.commands import (
 
 PROGRESS_S = 5.0
 SIGNING = (
+    "No other copy of this node may run.\n"
     "A restored validator does not sign until the others have produced two blocks "
     "without it.\nIf they cannot (fewer than four validators, or several restored), "
-    "see `chandlery recover --help`."
+    ""
+    "stop all nodes and run\n"
+    "`chandlery recover NODE_DIR --above HEIGHT` with the newest block of any node."
 )
 
 
 def configure_snapshot(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery snapshot`."""
     parser.description = (
-        "Back up a running or stopped node's state and blocks to a file."
+        "Back up a running or stopped node's chain and settings to a file."
     )
     parser.add_argument(
         "directory", type=Path, metavar="NODE_DIR", help="the node's directory"
@@ -40,8 +44,16 @@ def configure_snapshot(parser: argparse.ArgumentParser) -> None:
         help="include only the newest N blocks, at least 257 (default: all)",
     )
     parser.add_argument(
+        "--keys",
+        action="store_true",
+        help="also include the node's key and password, its JSON-RPC token and the "
+        "shop's keys; the file must then be kept secret",
+    )
+    parser.add_argument(
+        "--rpc",
         "--endpoint",
-        metavar="URL",
+        dest="endpoint",
+        metavar="URL|DIR",
         help="private JSON-RPC port of the running node (default: from node.toml)",
     )
     add_json_flag(parser)
@@ -50,6 +62,9 @@ def configure_snapshot(parser: argparse.ArgumentParser) -> None:
 
 def run_snapshot(arguments: argparse.Namespace) -> int:
     """Write the snapshot, and print its block range and size."""
+    from chandlery.common.node_urls import rpc_url
+
+    from chandlery.node.app.node_files import unpack_files
     from chandlery.node.app.snapshot import take_snapshot
     from chandlery.node.config import load_config
 
@@ -58,15 +73,37 @@ def run_snapshot(arguments: argparse.Namespace) -> int:
         raise CommandError("--blocks must be 1 or more")
     config = load_config(arguments.directory)
     _check_target(path)
+    if not arguments.keys:
+        _check_keeps_keys(path)
     manifest, first = take_snapshot(
-        config, path, arguments.blocks, arguments.endpoint, progress_printer()
+        config,
+        path,
+        arguments.blocks,
+        arguments.endpoint and rpc_url(arguments.endpoint),
+        progress_printer(),
+        arguments.keys,
     )
     height, size = manifest.height, path.stat().st_size
+    names = list(unpack_files(manifest.files).contents)
     if arguments.json:
         block = {"height": height, "hash": f"0x{manifest.digest.hex()}"}
-        print_json({"file": str(path), "bytes": size, "first_block": first, **block})
+        print_json(
+            {
+                "file": str(path),
+                "bytes": size,
+                "first_block": first,
+                "files": names,
+                **block,
+            }
+        )
     else:
         print(f"wrote {path}: state and blocks {first} to {height}, {size:,} bytes")
+        print(f"files: {', '.join(names) or 'none'}")
+        print(
+            "it has keys: keep it secret"
+            if arguments.keys
+            else "it has no keys: --keys adds them"
+        )
     return 0
 
 
@@ -87,9 +124,23 @@ def _check_target(path: Path) -> None:
         raise CommandError(f"{path} exists and is not a snapshot; name another file")
 
 
+def _check_keeps_keys(path: Path) -> None:
+    """Raise CommandError if `path` is a backup with what may be the only keys."""
+    from chandlery.node.app.node_files import unpack_files
+    from chandlery.node.storage.keystore import KEY_FILE
+    from chandlery.node.storage.snapshot_file import SnapshotInvalid, read_manifest
+
+    try:
+        files = unpack_files(read_manifest(path).files)
+    except (FileNotFoundError, SnapshotInvalid):
+        return
+    if KEY_FILE in files.contents:
+        raise CommandError(f"{path} contains keys: add --keys, or name another file")
+
+
 def configure_restore(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery restore`."""
-    parser.description = "Replace a stopped node's state and blocks with a snapshot."
+    parser.description = "Restore what a stopped node has lost from a snapshot."
     parser.add_argument(
         "directory", type=Path, metavar="NODE_DIR", help="the node's directory"
     )
@@ -103,8 +154,18 @@ def configure_restore(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--copied",
         action="store_true",
-        help="instead of FILE: declare that the directory was restored from a "
-        "file-level backup, so that its outdated safety log is not used",
+        help="instead of FILE: declare that the safety log is lost, damaged or "
+        "outdated, as in a directory that was copied back from a file-level backup",
+    )
+    parser.add_argument(
+        "--discard",
+        action="store_true",
+        help="give up the node's own blocks and state, and use only the snapshot's",
+    )
+    parser.add_argument(
+        "--dry-run",
+        action="store_true",
+        help="verify the snapshot and print what would change",
     )
     add_json_flag(parser)
     parser.set_defaults(run=run_restore)
@@ -114,31 +175,69 @@ def run_restore(arguments: argparse.Namespace) -> int:
     """Verify the snapshot and install it in the node's directory. The node's safety log
     (the record of what it has signed) is moved aside, because it may be outdated.
     """
-    from chandlery.node.app.restore import staged_snapshot
     from chandlery.node.chain.genesis import load_genesis
     from chandlery.node.config import load_config
-    from chandlery.node.storage.directory import StateDirectory, check_not_in_use
+    from chandlery.node.storage.directory import StateDirectory
 
     directory: Path = arguments.directory
     if arguments.copied == (arguments.file is not None):
         raise CommandError("give either a snapshot file or --copied")
-    config, genesis = load_config(directory), load_genesis(directory)
-    height = None
-    if arguments.copied:
+    result: dict[str, Any] = {"directory": str(directory), "height": None}
+    if not arguments.copied:
+        result |= _restore(arguments)
+    elif arguments.discard or arguments.dry_run:
+        raise CommandError("--discard and --dry-run need a snapshot file")
+    else:
+        load_config(directory)
+        load_genesis(directory)
         with closing(StateDirectory.open(directory)) as opened:
             opened.distrust_safety_log()
-    else:
-        check_not_in_use(directory)
-        with staged_snapshot(
-            arguments.file, directory, genesis, config.executor, progress_printer()
-        ) as staged:
-            height = staged.install(distrust_log=True)
     if arguments.json:
-        print_json({"directory": str(directory), "height": height})
+        print_json(result)
+    elif arguments.dry_run:
+        print(f"{directory} would be at block {result['height']}; nothing was restored")
     else:
-        where = "" if height is None else f" at block {height}"
-        print(f"restored {directory}{where}\n{SIGNING}")
+        where = "" if arguments.copied else f" at block {result['height']}"
+        print(f"restored {directory}{where}")
+        for folder in result.get("replaced", ()):
+            print(f"the previous files stay in {folder} until you remove them")
+        print(SIGNING)
     return 0
+
+
+def _restore(arguments: argparse.Namespace) -> dict[str, Any]:
+    """Print the changes that the snapshot brings, make them, and return a summary."""
+    from chandlery.node.app.node_files import plan_files, unpack_files
+    from chandlery.node.app.restore import staged_snapshot
+    from chandlery.node.storage.directory import StateDirectory, check_not_in_use
+    from chandlery.node.storage.snapshot_file import read_manifest
+
+    directory, path, progress = arguments.directory, arguments.file, progress_printer()
+    check_not_in_use(directory)
+    files = plan_files(unpack_files(read_manifest(path).files), directory)
+    config, genesis = files.config(), files.genesis()
+    replaced: list[Path] = []
+    with ExitStack() as stack:
+        staged = stack.enter_context(
+            staged_snapshot(path, directory, genesis, config.executor, progress)
+        )
+        # Opening a lost directory creates files in it, which a dry run must not do.
+        if not arguments.dry_run or (directory / "VERSION").exists():
+            opened = stack.enter_context(closing(StateDirectory.open(directory)))
+        plan = staged.prepare(config, arguments.discard, progress)
+        changes = [*plan.changes, *files.changes]
+        if not arguments.json:
+            print("\n".join(changes), flush=True)
+        if not arguments.dry_run:
+            replaced = opened.adopt(staged.folder, distrust_log=True)
+            opened.logs.mkdir(exist_ok=True)
+            files.write()
+    return {
+        "height": plan.height,
+        "first_block": plan.oldest,
+        "changes": changes,
+        "replaced": [str(folder) for folder in replaced],
+    }
 
 
 def progress_printer() -> Callable[[str], None]:

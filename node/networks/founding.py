@@ -13,7 +13,6 @@ genesis, so that nodes can move.
 
 import json
 import re
-import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -45,6 +44,7 @@ from chandlery.node.networks.layout import (
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.storage.block_store import SqliteBlockStore
+from chandlery.node.storage.data_folders import delete_data
 from chandlery.node.storage.directory import StateDirectory, give_to_owner
 from chandlery.node.storage.keystore import KEY_FILE, create_node_key, node_address
 from chandlery.node.transport.certificates import create_certificate
@@ -55,6 +55,7 @@ OWN_FILES = {
     *("node.toml", "genesis.json", "accounts.json", "shop.json", "password", "tls"),
     *("safety.log", "returning", "blocks", "state", "logs", "pool.journal"),
     *("known_nodes", "VERSION", "LOCK", "HALTED", "lost+found"),
+    *("invited", "revoked", "delivery.pem"),
 }
 """The names of the files that a node creates. A directory counts as free for a new node
 even if it contains these files, because they may be leftovers from a damaged node.
@@ -294,8 +295,7 @@ def _remove_former_stores(directory: Path, genesis: Genesis) -> None:
             )
         (directory / "VERSION").unlink()
         (directory / "safety.log").unlink(missing_ok=True)
-        for folder in ("blocks", "state"):
-            shutil.rmtree(directory / folder, ignore_errors=True)
+        delete_data(directory)
     finally:
         opened.close()
 

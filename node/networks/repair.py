@@ -10,6 +10,7 @@ A node's port is changed only if another program has taken it, so that URLs stay
 """
 
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
@@ -18,7 +19,7 @@ from chandlery.common.endpoints import place_of
 from chandlery.common.ports import free_ports, is_taken
 from chandlery.common.processes.children import ControlError
 from chandlery.common.processes.control import CONTROL_SOCKET, call_control
-from chandlery.node.chain.genesis import GenesisError, load_genesis
+from chandlery.node.chain.genesis import Genesis, GenesisError, load_genesis
 from chandlery.node.config import ConfigError, NodeConfig, load_config
 from chandlery.node.networks.layout import (
     NODE_NAME,
@@ -42,12 +43,27 @@ def lost_nodes(directory: Path) -> list[str]:
     """Return a message with recovery steps for each node whose folder is missing."""
     where = quote(str(directory))
     return [
-        f"{name} (0x{place.address.hex()}) has no folder any more: `chandlery join "
-        f"{where} --dir {where}/{name} --key BACKUP` replaces it from the others' "
-        "blocks; without a copy of its key leave out --key, and vote the new one in"
+        f"{name} (0x{place.address.hex()}) has no folder any more: `chandlery restore "
+        f"{where}/{name} BACKUP` brings it back from a snapshot with keys, and "
+        f"`chandlery join {where} --dir {where}/{name} --key KEY_FILE` from the "
+        "others' blocks; without its key leave out --key, and vote the new one in"
         for name, place in described_places(directory).items()
         if not place.directory.exists()
     ]
+
+
+def with_continuations(genesis: Genesis, directory: Path, network: Path) -> Genesis:
+    """Return the genesis with the continuation records that the node in `directory` or
+    the nodes of a local network have accepted since. Later blocks cannot be verified
+    without them.
+    """
+    copies = [genesis]
+    nodes = filter(_is_node, network.iterdir()) if network.is_dir() else ()
+    for node in (directory, *nodes):
+        with suppress(GenesisError):  # The node is new, or `mend` repairs its copy.
+            copies.append(load_genesis(node))
+    same = [copy for copy in copies if copy.digest == genesis.digest]
+    return max(same, key=lambda copy: len(copy.continued))
 
 
 def _repair_genesis(folders: list[Path]) -> list[str]:
@@ -61,7 +77,10 @@ def _repair_genesis(folders: list[Path]) -> list[str]:
     if not found or not lost:
         return []
     ((usual, _),) = Counter(found.values()).most_common(1)
-    whole = next(folder for folder, digest in found.items() if digest == usual)
+    whole = max(
+        (folder for folder, digest in found.items() if digest == usual),
+        key=lambda folder: len(load_genesis(folder).continued),
+    )
     text = (whole / "genesis.json").read_bytes()
     for folder in lost:
         (folder / "genesis.json").write_bytes(text)

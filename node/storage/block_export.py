@@ -12,8 +12,6 @@ from typing import Any
 from chandlery.common.ethereum import rlp
 from chandlery.node.chain.block import Header
 from chandlery.node.chain.genesis import Genesis
-from chandlery.node.chain.proofs import set_changes
-from chandlery.node.chain.validators import successors
 from chandlery.node.driver.ports import StorageFailed
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_store import (
@@ -21,6 +19,7 @@ from chandlery.node.storage.block_store import (
     HEADER_UP_TO,
     connect,
     damaged,
+    export_preimages,
     translated,
     unpack,
     unpack_header,
@@ -44,6 +43,7 @@ class BlockExport:
         connection.execute("BEGIN")
         meta = dict(connection.execute("SELECT key, value FROM meta"))
         self.oldest: int = meta.get("oldest", 1)
+        self.genesis_hash: bytes | None = meta.get("genesis")
         self._sets = dict(connection.execute("SELECT * FROM validator_sets"))
         self._sets[genesis.validators.digest] = b"".join(genesis.validators.addresses)
         first = connection.execute(HEADER_UP_TO, (1,)).fetchone()
@@ -54,6 +54,35 @@ class BlockExport:
         query = "SELECT 1 FROM blocks WHERE height = ? AND digest = ?"
         return bool(self._connection.execute(query, (height, digest)).fetchall())
 
+    def newest(self) -> int:
+        """Return the height of the newest block, or 0 if there is none."""
+        [(height,)] = self._rows("SELECT max(height) FROM blocks")
+        return int(height or 0)
+
+    def first_height(self, lowest: int) -> int | None:
+        """Return the height of the first stored block at or above `lowest`."""
+        query = "SELECT min(height) FROM blocks WHERE height >= ?"
+        [(height,)] = self._rows(query, lowest)
+        return int(height) if height else None
+
+    def at(self, height: int) -> BlockRecord | None:
+        """Return the block at a height. Raises FileDamaged."""
+        return next((batch[0] for batch in self.between(height, height)), None)
+
+    def bodies(self) -> list[tuple[int, Hash32, bytes]]:
+        """Return the height, hash and encoding of each prepared, unfinalized block."""
+        return self._rows("SELECT height, digest, block FROM bodies")
+
+    def evidence(self) -> list[bytes]:
+        """Return the encoded evidence of double signing."""
+        rows = self._rows("SELECT content FROM evidence ORDER BY rowid")
+        return [content for (content,) in rows]
+
+    def preimages(self, below: int) -> Iterator[list[bytes]]:
+        """Yield, in batches, the preimages that were logged below a height."""
+        with _reading(self._path):
+            yield from export_preimages(self._connection, below)
+
     def batches(self, first: int, last: int) -> Iterator[list[BlockRecord]]:
         """Yield the blocks from `first` to `last` in batches.
 
@@ -62,7 +91,7 @@ class BlockExport:
         against the genesis file.
         """
         continued = [record.height for record in self._genesis.continued]
-        links = {1, *continued, *set_changes(self._digest_after, first)}
+        links = {1, *continued, *self._set_changes(first)}
         for height in sorted(links):
             if 0 < height < first:
                 yield from self.between(height, height)
@@ -83,18 +112,26 @@ class BlockExport:
         if batch:
             yield batch
 
+    def _rows(self, query: str, *arguments: object) -> list[Any]:
+        with _reading(self._path):
+            return self._connection.execute(query, arguments).fetchall()
+
     def _record(self, *row: Any) -> BlockRecord:
         header, block = unpack(row[0], row[1], self._first)
         members = self._sets.get(Header.decode(header).extra_data, b"")
         return BlockRecord(block, row[2], unpack_receipts(row[3]), members)
 
-    def _digest_after(self, height: int) -> bytes:
-        row = self._connection.execute(HEADER_UP_TO, (height,)).fetchone()
-        header = self._genesis.header
-        if row is not None:
-            header = Header.decode(unpack_header(row[0], self._first))
-        others = successors(self._genesis.continued, header.number, header.digest)
-        return others.digest if others else header.extra_data
+    def _set_changes(self, below: int) -> Iterator[int]:
+        """Yield the heights at which the validator set changed. This reads every
+        header, because a binary search would miss a change that was later undone.
+        """
+        before = self._genesis.header.extra_data
+        query = "SELECT header FROM blocks WHERE height < ? ORDER BY height"
+        for (stored,) in self._connection.execute(query, (below,)):
+            header = Header.decode(unpack_header(stored, self._first))
+            if header.extra_data != before:
+                yield header.number
+            before = header.extra_data
 
 
 @contextmanager

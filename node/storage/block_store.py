@@ -439,6 +439,11 @@ a block therefore usually takes only one SQL statement.
 HEADER_UP_TO = (
     "SELECT header FROM blocks WHERE height <= ? ORDER BY height DESC LIMIT 1"
 )
+AFTER_LAST_GAP = """
+SELECT height FROM blocks AS this
+WHERE NOT EXISTS (SELECT 1 FROM blocks WHERE height = this.height - 1)
+ORDER BY height DESC LIMIT 1
+"""
 STORED = "SELECT height, digest, header, block, certificate FROM blocks"
 
 
@@ -586,6 +591,22 @@ class SqliteBlockStore:
                 self._head = StoredBlock(
                     height, digest, final.encoded, final.certificate
                 )
+
+    def insert_verified(self, finals: Iterable[FinalBlock]) -> None:
+        """Store verified blocks at any heights that are still free, and recompute
+        `oldest`. Block 1 must be stored already. Raises StorageFailed.
+        """
+        run = self._writer.execute
+        with transaction(self._writer, self._path):
+            for final in finals:
+                signers = final.validators
+                run(APPEND, self._row_of(final))
+                run(ADD_VALIDATORS, (signers.digest, b"".join(signers.addresses)))
+            (oldest,) = run(AFTER_LAST_GAP).fetchone()
+            for key in ("oldest", "deleted_below"):
+                run(SET_META, (key, oldest))
+        self.oldest = self.deleted_below = oldest
+        self._head = self._one(f"{STORED} ORDER BY height DESC LIMIT 1")
 
     def set_identity(self, identity: bytes) -> None:
         """Replace the block store's random id. Raises StorageFailed.

@@ -11,9 +11,10 @@ If a validator's safety log was lost, a marker file named `returning` replaces i
 node then follows the chain without signing. It signs again once the chain has passed
 every height at which it may have signed before (`node.app.restarts`).
 
-A restore from a snapshot builds its files in `blocks.restoring`, and commits by
-renaming that folder to `blocks.restored`. If the process stops before the files are
-moved into place, the next `open` finishes the move.
+A restore from a snapshot builds its files inside `blocks` and `state`, which may be on
+other disks. The folder `blocks.restoring` links to those files, and renaming it to
+`blocks.restored` commits the restore. If the process stops before the files are moved
+into place, the next `open` finishes the move.
 """
 
 import fcntl
@@ -35,12 +36,27 @@ from chandlery.node.storage.block_store import (
     IDENTITY_BYTES,
     SqliteBlockStore,
 )
+from chandlery.node.storage.data_folders import (
+    delete_data,
+    move_in,
+    set_aside,
+    validate_replaceable,
+)
+from chandlery.node.storage.keystore import UNUSED_KEY_FILE, is_key_unused
+from chandlery.node.storage.log_recovery import DISTRUSTED_LOG as DISTRUSTED_LOG
+from chandlery.node.storage.log_recovery import SAFETY_LOG as SAFETY_LOG
+from chandlery.node.storage.log_recovery import (
+    distrust_log,
+    install_log,
+    read_votes,
+    resumed_state,
+    surviving_votes,
+)
 from chandlery.node.storage.safety_log import (
     Binding,
     FileSafetyLog,
     SafetyLogCorrupt,
     scan,
-    state_of,
 )
 from chandlery.node.storage.system import SYSTEM_FILES
 
@@ -58,7 +74,6 @@ VERSION = 2
 MIGRATIONS: Mapping[int, Callable[[Path], None]] = {1: _keep}
 
 
-SAFETY_LOG = "safety.log"
 RETURNING = "returning"
 RETURNING_TEXT = (
     "The safety log of this validator was lost. The node follows the chain, and signs\n"
@@ -67,11 +82,6 @@ RETURNING_TEXT = (
 STAGING = "blocks.restoring"
 COMMITTED = "blocks.restored"
 REPLACED = ("blocks", "state")
-DISTRUSTED_LOG = f"{SAFETY_LOG}.before-restore"
-"""The file name under which the old safety log is kept after a snapshot restore. The
-safety log records the messages that the validator has signed. The old log is no longer
-trusted, because it may lack the most recent signatures.
-"""
 
 
 class DirectoryInUse(Exception):
@@ -104,8 +114,9 @@ class StateDirectory:
         log. The marker file `returning` is then written instead of a new log. Raises
         StorageFailed if the directory is already initialised.
         """
-        if (path / "blocks").exists():
+        if (path / "blocks" / BLOCKS_FILE).exists():
             raise StorageFailed(f"{path} is a node's directory already")
+        (path / UNUSED_KEY_FILE).unlink(missing_ok=True)
         identity = secrets.token_bytes(IDENTITY_BYTES)
         SqliteBlockStore.create(path / "blocks", genesis_hash, identity)
         if is_returning:
@@ -156,18 +167,21 @@ class StateDirectory:
         """The directory for log files."""
         return self.path / "logs"
 
-    def adopt(self, staged: Path, distrust_log: bool) -> None:
-        """Atomically replace the node's `blocks` and `state` folders with the restored
-        ones in `staged`. The previous folders are kept as `blocks.replaced` and
-        `state.replaced`.
+    def adopt(self, staged: Path, distrust_log: bool) -> list[Path]:
+        """Atomically replace the node's blocks and state with those in `staged`. If
+        `staged` has no state, the node keeps its own. Return the folders to which the
+        previous data was moved.
         """
         if distrust_log:
             (staged / RETURNING).touch()
-        for path in _files(staged):
-            _sync(path)
+        for name in REPLACED:
+            if (staged / name).exists():
+                for path in (*_files(staged / name), (staged / name).resolve().parent):
+                    _sync(path)
+        _sync(staged)
         staged.rename(self.path / COMMITTED)
         SYSTEM_FILES.sync_folder(self.path)
-        _complete_restore(self.path)
+        return _complete_restore(self.path)
 
     def distrust_safety_log(self) -> None:
         """Rename the safety log (the validator's record of signed messages), so that
@@ -188,13 +202,8 @@ class StateDirectory:
         the restore renamed. Return an empty state if that log is missing, is corrupt,
         or belongs to another validator or chain.
         """
-        path = self.path / DISTRUSTED_LOG
-        with suppress(FileNotFoundError, SafetyLogCorrupt):
-            found = scan(path.read_bytes(), str(path))
-            owner = found.binding.validator, found.binding.genesis_hash
-            if owner == (validator, genesis_hash):
-                return state_of(found.payloads)
-        return SafetyState()
+        votes = read_votes(self.path / DISTRUSTED_LOG, genesis_hash, validator)
+        return votes if votes.can_sign else SafetyState()
 
     def follow_genesis(self, genesis_hash: Hash32, validator: Address) -> None:
         """Reinitialise the directory for a different genesis block. Do nothing if the
@@ -211,8 +220,7 @@ class StateDirectory:
             if safety.load() != SafetyState():
                 return
         log.unlink()
-        shutil.rmtree(self.path / "blocks")
-        shutil.rmtree(self.path / "state", ignore_errors=True)
+        delete_data(self.path)
         self.create(self.path, genesis_hash, validator)
 
     def open_stores(
@@ -243,39 +251,30 @@ class StateDirectory:
         newest stored block, because the validator may already have signed at that
         height. The limit is never below the newest stored block.
 
-        The old log is renamed with the suffix `stamp`. If a snapshot restore left an
-        earlier log behind, that log's signatures are copied into the new log.
+        The old logs are renamed with the suffix `stamp`. Their latest votes and their
+        signing ban are copied into the new log.
 
         Return the limit that was applied and the old log's new path. Raises
         StorageFailed.
         """
-        path = self.path / SAFETY_LOG
-        store = SqliteBlockStore.open(self.path / "blocks", genesis_hash)
-        try:
+        with closing(
+            SqliteBlockStore.open(self.path / "blocks", genesis_hash)
+        ) as store:
             head = store.head()
-            stored = head.height if head else 0
-            height = stored + 1 if above is None else max(above, stored)
-            kept = path.with_name(f"{path.name}.{stamp}") if path.exists() else None
-            if kept is not None:
-                path.rename(kept)
             binding = Binding(store.identity, validator, genesis_hash)
-            known = self.signed_before_restore(genesis_hash, validator)
-            height = max(height, known.sign_above)
-            # Write the new safety log under a temporary name, and rename it when it is
-            # complete. A crash must not leave an empty log, which would allow signing
-            # at any height.
-            fresh = path.with_name(f"{path.name}.new")
-            fresh.unlink(missing_ok=True)
-            FileSafetyLog.create(fresh, binding)
-            with closing(FileSafetyLog(fresh, binding)) as log:
-                log.forbid(height)
-                log.append(known.records if known.height > height else ())
-            fresh.replace(path)
-            SYSTEM_FILES.sync_folder(self.path)
-            (self.path / RETURNING).unlink(missing_ok=True)
-        finally:
-            store.close()
-        return height, kept
+        known = surviving_votes(self.path, binding)
+        state = resumed_state(known, head.height if head else 0, above)
+        return state.sign_above, self.replace_safety_log(binding, state, stamp)
+
+    def replace_safety_log(
+        self, binding: Binding, state: SafetyState, stamp: str
+    ) -> Path | None:
+        """Let the validator sign again, with a new safety log that contains `state`.
+        Return the old log's new path, which ends in `stamp`.
+        """
+        kept = install_log(self.path, binding, state, stamp)
+        (self.path / RETURNING).unlink(missing_ok=True)
+        return kept
 
     def begin_again(self, genesis_hash: Hash32, validator: Address) -> Path | None:
         """Replace a damaged block store with an empty one. Return the new path of the
@@ -286,20 +285,19 @@ class StateDirectory:
         damaged, the marker file `returning` is written. The marker makes the validator
         wait before it signs again.
         """
-        kept = self.path / "blocks.damaged"
-        if (self.path / "blocks").exists():
-            shutil.rmtree(kept, ignore_errors=True)
-            (self.path / "blocks").rename(kept)
-        # Delete the account state too. It was computed from the old blocks and would
-        # not match the new, empty block store.
-        shutil.rmtree(self.path / "state", ignore_errors=True)
-        (self.path / "state").mkdir()
+        for name in REPLACED:
+            validate_replaceable(self.path / name)
+        kept = set_aside(self.path / "blocks", "damaged")
+        # The state does not match an empty block store. It is not deleted, because it
+        # cannot be rebuilt if all peers have pruned their old blocks.
+        set_aside(self.state, "damaged")
+        self.state.mkdir(exist_ok=True)
         identity = self._identity_of_log(genesis_hash, validator)
         if identity is None:
             (self.path / RETURNING).write_text(RETURNING_TEXT)
             identity = secrets.token_bytes(IDENTITY_BYTES)
         SqliteBlockStore.create(self.path / "blocks", genesis_hash, identity)
-        return kept if kept.exists() else None
+        return kept
 
     def _identity_of_log(
         self, genesis_hash: Hash32, validator: Address
@@ -337,53 +335,89 @@ def is_returning(path: Path) -> bool:
     return (path / RETURNING).exists()
 
 
+def may_have_signed(path: Path) -> bool:
+    """Return whether the directory's key may have signed messages that the directory
+    has no record of. That holds for every key that was not generated for this node.
+    """
+    return is_returning(path) or not (
+        (path / "VERSION").exists() or is_key_unused(path)
+    )
+
+
 @contextmanager
 def staging_folder(directory: Path) -> Iterator[Path]:
-    """Yield an empty temporary folder into which a snapshot can be restored. The folder
-    is removed afterwards, along with any empty parent folders that were created for it.
-    Raises DirectoryInUse.
+    """Yield a temporary folder into which a snapshot can be restored. Its empty
+    subfolders `blocks` and `state` are on the same disks as the node's.
+
+    Unless the restore is committed, all folders that were created for it are removed
+    afterwards. Raises DirectoryInUse and StorageFailed.
     """
-    folder = directory / STAGING
-    created = [path for path in folder.parents if not path.exists()]
+    if (directory / COMMITTED).exists():
+        StateDirectory.open(directory).close()
+    folder, targets = directory / STAGING, [directory / name for name in REPLACED]
+    for target in targets:
+        validate_replaceable(target)
+    created = [path for path in (*targets, *folder.parents) if not path.exists()]
     folder.mkdir(parents=True, exist_ok=True)
     lock = _acquire(folder / "LOCK")
     try:
-        for name in REPLACED:  # Remove leftovers of an interrupted restore.
-            shutil.rmtree(folder / name, ignore_errors=True)
         (folder / RETURNING).unlink(missing_ok=True)
+        for name in REPLACED:
+            unstage(folder, name)  # Remove leftovers of an interrupted restore.
+            _incoming(directory, name).mkdir(parents=True)
+            (folder / name).symlink_to(_incoming(Path(".."), name))
         yield folder
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
-        os.close(lock)
-        with suppress(OSError):
+        if folder.exists():
+            for name in REPLACED:
+                unstage(folder, name)
+            shutil.rmtree(folder)
             for path in created:
-                path.rmdir()
+                with suppress(OSError):  # The folder is in use by now.
+                    path.rmdir()
+        os.close(lock)
 
 
-def _complete_restore(path: Path) -> None:
-    """Move the `blocks` and `state` folders of a finished snapshot restore into place,
-    if there is one. This is safe to repeat after a crash.
+def unstage(folder: Path, name: str) -> None:
+    """Delete the `blocks` or `state` of a staging folder."""
+    for path in (folder / name, _incoming(folder.parent, name)):
+        if path.is_symlink():
+            path.unlink()
+        elif path.exists():
+            shutil.rmtree(path)
+
+
+def _incoming(directory: Path, name: str) -> Path:
+    return directory / name / f"{name}.incoming"
+
+
+def _complete_restore(path: Path) -> list[Path]:
+    """Move the data of a committed restore into place, if there is one, and return the
+    folders that hold the previous data. This is safe to repeat after a crash.
     """
     committed = path / COMMITTED
     if not committed.exists():
-        return
+        return []
     if (committed / RETURNING).exists():
         _distrust_safety_log(path)
+    kept = []
     for name in REPLACED:
+        validate_replaceable(path / name)
         if (committed / name).exists():
-            if (path / name).exists():
-                aside = path / f"{name}.replaced"
-                shutil.rmtree(aside, ignore_errors=True)
-                (path / name).rename(aside)
-            (committed / name).rename(path / name)
-    SYSTEM_FILES.sync_folder(path)
+            emptied = committed / f"{name}.emptied"
+            if not emptied.exists():
+                kept.append(set_aside(path / name, "replaced"))
+                emptied.touch()
+                SYSTEM_FILES.sync_folder(committed)
+            move_in(committed / name, path / name)
     shutil.rmtree(committed)
     SYSTEM_FILES.sync_folder(path)
+    return [folder for folder in kept if folder]
 
 
 def _distrust_safety_log(path: Path) -> None:
-    with suppress(FileNotFoundError):
-        (path / SAFETY_LOG).replace(path / DISTRUSTED_LOG)
+    (path / UNUSED_KEY_FILE).unlink(missing_ok=True)
+    distrust_log(path)
     (path / RETURNING).write_text(RETURNING_TEXT)
     SYSTEM_FILES.sync_folder(path)
 
@@ -531,7 +565,7 @@ def give_to_owner(directory: Path) -> None:
         return
     with suppress(OSError):
         owner = directory.stat()
-        for path in _files(directory) if owner.st_uid else ():
+        for path in _node_files(directory) if owner.st_uid else ():
             with suppress(OSError):  # The file may have been deleted meanwhile.
                 found = path.lstat()
                 is_linked = found.st_nlink > 1 and not path.is_dir()
@@ -544,7 +578,7 @@ def check_access(directory: Path) -> None:
     the node cannot access it.
     """
     own = os.geteuid()
-    for path in _files(directory) if own else ():
+    for path in _node_files(directory) if own else ():
         try:
             owner = path.stat().st_uid
         except OSError:
@@ -555,6 +589,19 @@ def check_access(directory: Path) -> None:
                 f"node, may not use it: sudo chown -R {own}:{os.getegid()} "
                 f"{quote(str(directory.absolute()))}"
             )
+
+
+def _node_files(directory: Path) -> Iterator[Path]:
+    """Yield a node's files, including those in linked `blocks` and `state` folders.
+
+    A link is followed only to a folder that the node's owner owns. Otherwise a link
+    could make root give away any files.
+    """
+    yield from _files(directory)
+    for link in (directory / name for name in REPLACED):
+        is_linked = os.path.islink(link) and os.path.isdir(link)
+        if is_linked and link.stat().st_uid == directory.stat().st_uid:
+            yield from _files(link)
 
 
 def _files(directory: Path) -> Iterator[Path]:

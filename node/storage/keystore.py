@@ -25,6 +25,10 @@ LIGHT_SCRYPT_N = 8_192
 STRONG_SCRYPT_N = 262_144
 KEY_FILE = "key.json"
 PASSWORD_FILE = "password"
+UNUSED_KEY_FILE = ".unused-key"
+"""A marker with the address of a newly generated key. It exists until the node gets its
+first safety log.
+"""
 
 
 class KeyFileError(Exception):
@@ -54,11 +58,19 @@ def create_node_key(
     """Write an encrypted key and its random password file to a node directory. A new
     key is generated unless `key` is given.
     """
-    key = key or PrivateKey.generate()
+    if key is None:
+        key = PrivateKey.generate()
+        (directory / UNUSED_KEY_FILE).write_text(key.address.hex())
     password = secrets.token_urlsafe(24)
     write_private(directory / PASSWORD_FILE, password.encode() + b"\n")
     save_key(directory / KEY_FILE, key, password, n)
     return key
+
+
+def is_key_unused(directory: Path) -> bool:
+    """Return whether the node's key was generated here and was never able to sign."""
+    marker = directory / UNUSED_KEY_FILE
+    return marker.exists() and marker.read_text() == node_address(directory).hex()
 
 
 def load_node_key(directory: Path) -> PrivateKey:

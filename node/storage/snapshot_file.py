@@ -3,8 +3,10 @@
     file    MAGIC | file length (8) | SHA-256 of all frames (32) | frame...
     frame   length (4) | zlib(RLP [kind, content])
 
-The first frame is the manifest. Chunks of the account state follow, and then batches of
-blocks in ascending order. The state is the one after the last of these blocks.
+The first frame is the manifest. Chunks of the account state follow, then batches of
+blocks in ascending order, and then the preimages of omitted blocks. The state is the
+one after the last block. Format 2 added the preimages, and the node's files in the
+manifest.
 
 The length and the checksum detect only accidental damage. To detect forgery,
 `node.app.restore` verifies the whole content against the genesis file.
@@ -15,7 +17,7 @@ import hashlib
 import os
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, TypeAlias
 
@@ -27,7 +29,8 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.system import SYSTEM_FILES
 
 FORMAT_NAME = b"chandlery snapshot "
-MAGIC = FORMAT_NAME + b"1\n"
+MAGIC = FORMAT_NAME + b"2\n"
+READABLE = (FORMAT_NAME + b"1\n", MAGIC)
 HEADER_BYTES = len(MAGIC) + 8 + 32
 MAX_FRAME_BYTES = 1 << 30
 """Maximum size of one frame of a snapshot file, before and after decompression. It is
@@ -35,6 +38,7 @@ large because a block is never split across frames.
 """
 COMPRESSION = 1
 MANIFEST, STATE, BLOCKS = b"manifest", b"state", b"blocks"
+PREIMAGES = b"preimages"
 
 
 class SnapshotInvalid(Exception):
@@ -52,6 +56,8 @@ class Manifest:
     genesis_hash: Hash32
     height: int
     digest: Hash32
+    files: bytes = field(default=b"", repr=False, compare=False)
+    """The node's own files, as `node.app.node_files` packs them, or empty."""
 
 
 class StatePart(NamedTuple):
@@ -75,20 +81,33 @@ class BlockRecord(NamedTuple):
     validators: bytes
 
 
-Part: TypeAlias = StatePart | list[BlockRecord]
+class PreimagePart(NamedTuple):
+    """Logged data that outlives its block (`node.storage.preimages`)."""
+
+    values: Sequence[bytes]
 
 
-def write_snapshot(path: Path, manifest: Manifest, parts: Iterable[Part]) -> None:
-    """Write a snapshot durably. An existing file is replaced only by a complete one."""
+Part: TypeAlias = StatePart | PreimagePart | list[BlockRecord]
+
+
+def write_snapshot(
+    path: Path, manifest: Manifest, parts: Iterable[Part], is_secret: bool = False
+) -> None:
+    """Write a snapshot durably. An existing file is replaced only by a complete one. A
+    secret file is readable only by its owner.
+    """
+    mode = 0o600 if is_secret else 0o666
     partial = path.with_name(f"{path.name}.partial")
     checksum = hashlib.sha256()
-    with open(os.open(partial, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+    with open(os.open(partial, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise StorageFailed(f"another process is writing {path}") from None
         try:
             file.truncate()  # Discard data that a killed process may have left.
+            if is_secret:
+                os.fchmod(file.fileno(), mode)
             file.write(bytes(HEADER_BYTES))
             for frame in _frames(manifest, parts):
                 checksum.update(frame)
@@ -107,10 +126,14 @@ def write_snapshot(path: Path, manifest: Manifest, parts: Iterable[Part]) -> Non
 
 def _frames(manifest: Manifest, parts: Iterable[Part]) -> Iterator[bytes]:
     height = rlp.from_int(manifest.height)
-    yield _frame(MANIFEST, [manifest.genesis_hash, height, manifest.digest])
+    yield _frame(
+        MANIFEST, [manifest.genesis_hash, height, manifest.digest, manifest.files]
+    )
     for part in parts:
         if isinstance(part, StatePart):
             yield _frame(STATE, list(part))
+        elif isinstance(part, PreimagePart):
+            yield _frame(PREIMAGES, list(part.values))
         else:
             yield _frame(BLOCKS, [list(record) for record in part])
 
@@ -132,11 +155,13 @@ class SnapshotReader:
         try:
             if kind != MANIFEST:
                 raise rlp.RlpError("the manifest is missing")
-            genesis, height, digest = rlp.to_list(content, 3)
+            count = 3 if len(rlp.to_list(content)) == 3 else 4
+            genesis, height, digest, *files = rlp.to_list(content, count)
             self.manifest = Manifest(
                 Hash32(rlp.to_bytes(genesis, 32)),
                 rlp.to_int(height, 8),
                 Hash32(rlp.to_bytes(digest, 32)),
+                rlp.to_bytes(files[0]) if files else b"",
             )
         except rlp.RlpError as error:
             raise _malformed(error) from error
@@ -158,7 +183,7 @@ class SnapshotReader:
 
     def _check(self) -> int:
         header = self._file.read(HEADER_BYTES)
-        if not MAGIC.startswith(header[: len(MAGIC)]):
+        if not any(magic.startswith(header[: len(magic)]) for magic in READABLE):
             if header.startswith(FORMAT_NAME):
                 raise SnapshotInvalid("its format is unknown; upgrade chandlery")
             raise SnapshotInvalid("it is not a chandlery snapshot")
@@ -187,10 +212,21 @@ class SnapshotReader:
         return kind, content
 
 
+def read_manifest(path: Path) -> Manifest:
+    """Return the manifest of a snapshot file. Raises SnapshotInvalid."""
+    try:
+        with path.open("rb") as file:
+            return SnapshotReader(file).manifest
+    except SnapshotInvalid as error:
+        raise SnapshotInvalid(f"the snapshot {path} is refused: {error}") from error
+
+
 def _part(kind: rlp.Decoded, content: rlp.Decoded) -> Part:
     if kind == STATE:
         accounts, codes = rlp.to_list(content, 2)
         return StatePart(rlp.to_bytes(accounts), _strings(codes))
+    if kind == PREIMAGES:
+        return PreimagePart(_strings(content))
     if kind != BLOCKS:
         raise rlp.RlpError("a frame is of an unknown kind")
     return [_record(item) for item in rlp.to_list(content)]

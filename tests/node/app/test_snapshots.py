@@ -3,6 +3,9 @@
 import asyncio
 import os
 import shutil
+import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from dataclasses import replace
 from importlib.util import find_spec
@@ -35,8 +38,9 @@ from tests.node.app.history import (
     rpc,
     write_history,
 )
-from tests.node.execution.signing import address_of
-from tests.node.storage.samples import record
+from tests.node.execution.signing import address_of, key_of
+from tests.node.storage.samples import prepared_record, record
+from tools.chain_writer import ChainWriter
 
 pytestmark = pytest.mark.slow
 
@@ -102,7 +106,7 @@ async def test_a_running_node_gives_the_same_file_as_a_stopped_one(folder, snaps
         url = f"http://127.0.0.1:{node.rpc.port}"
         await asyncio.to_thread(take_snapshot, load_config(folder), path, None, url)
         assert run("restore", folder, snapshot) == 3  # The directory is in use.
-    assert path.read_bytes() == snapshot.read_bytes()
+    assert chain_in(path) == chain_in(snapshot)
 
 
 async def test_a_short_snapshot_is_verified_through_the_validator_changes(
@@ -119,7 +123,13 @@ async def test_a_short_snapshot_is_verified_through_the_validator_changes(
         assert node.driver.store.at(CHANGE_HEIGHT)
         assert not node.driver.store.at(CHANGE_HEIGHT + 1)
     assert run("snapshot", joined, again) == 0
-    assert again.read_bytes() == short.read_bytes()
+    assert chain_in(again) == chain_in(short)
+
+
+def chain_in(path: Path) -> list:
+    with path.open("rb") as file:
+        reader = SnapshotReader(file)
+        return [reader.manifest, *(item for part in reader.parts() for item in part)]
 
 
 def forged(source: Path, target: Path, cause: str) -> None:
@@ -221,7 +231,7 @@ def restore_until_killed(directory: Path, snapshot: Path, renames: int) -> bool:
 def test_a_kill_during_a_restore_leaves_the_old_node_or_the_new_one(tmp_path, snapshot):
     old = write_history(tmp_path / "old", 5).directory
     outcomes = []
-    for renames in range(10):
+    for renames in range(20):
         directory = shutil.copytree(old, tmp_path / str(renames))
         is_finished = restore_until_killed(directory, snapshot, renames)
         outcomes.append(head_and_signing(directory))
@@ -266,3 +276,151 @@ def test_a_needed_validator_is_not_recovered_below_what_it_signed(
     assert run("restore", folder, snapshot) == 0
     assert run("recover", folder, "--above", HEIGHT, "--i-understand") == 3
     assert f"signed at height {HEIGHT + 50}" in capsys.readouterr().err
+    assert run("recover", folder, "--above", HEIGHT, "--i-understand", "--discard") == 0
+    assert run("recover", folder, "--above", HEIGHT, "--i-understand") == 0
+
+
+@pytest.fixture(scope="module")
+def short(history: History) -> Path:
+    path = history.directory.with_name("short.snapshot")
+    assert run("snapshot", history.directory, path, "--blocks", 1) == 0
+    return path
+
+
+@pytest.fixture(scope="module")
+def early(history: History) -> Path:
+    """Return a snapshot of block 12."""
+    path = history.directory.with_name("early.snapshot")
+    assert run("snapshot", write_history(path.with_suffix(""), 12).directory, path) == 0
+    return path
+
+
+def sql(directory: Path, statement: str) -> list:
+    with closing(sqlite3.connect(directory / "blocks/blocks.db")) as database, database:
+        return database.execute(statement).fetchall()
+
+
+def heights(directory: Path) -> set[int]:
+    return {height for (height,) in sql(directory, "SELECT height FROM blocks")}
+
+
+async def test_an_archive_keeps_old_blocks_and_states_after_a_short_snapshot(
+    folder, short
+):
+    assert run("restore", folder, short) == 0
+    async with opened(folder) as node:
+        [log] = await rpc(node, "eth_getLogs", logs_filter(10))
+        assert await rpc(node, "eth_getTransactionReceipt", log["transactionHash"])
+        assert (
+            int(await rpc(node, "eth_getStorageAt", log["address"], "0x0", "0xb"), 16)
+            == 10
+        )
+
+
+async def test_blocks_below_a_gap_are_kept_and_backed_up(tmp_path, short, snapshot):
+    old = write_history(tmp_path / "old", 12)
+    assert run("restore", old.directory, short) == 0
+    expected = {*range(1, 13), CHANGE_HEIGHT, *range(HEIGHT - 256, HEIGHT + 1)}
+    assert heights(old.directory) == expected
+    async with opened(old.directory) as node:
+        [name] = old.blocks[10].block.transaction_hashes()
+        assert await rpc(node, "eth_getTransactionReceipt", f"0x{name.hex()}")
+    assert run("snapshot", old.directory, tmp_path / "backup") == 0
+    assert run("restore", new_node(tmp_path / "new"), tmp_path / "backup") == 0
+    assert heights(tmp_path / "new") == expected
+    assert run("restore", old.directory, snapshot) == 0
+    async with opened(old.directory) as node:
+        assert node.driver.store.oldest == 1
+
+
+async def test_a_pruned_node_goes_back_to_an_old_snapshot_only_on_request(
+    tmp_path, short, early, capsys
+):
+    directory = new_node(tmp_path / "node")
+    assert run("restore", directory, short) == run("restore", directory, early) == 0
+    async with opened(directory) as node:
+        assert node.chain.view(node.chain.head.digest).slot(LOGGER, 0) == HEIGHT
+    shutil.rmtree(directory / "state")
+    assert run("restore", directory, early) == 3
+    assert "too old" in capsys.readouterr().err
+    assert run("restore", directory, early, "--discard", "--dry-run") == 0
+    assert max(heights(directory)) == HEIGHT
+    assert run("restore", directory, early, "--discard") == 0
+    assert max(heights(directory)) == 12
+
+
+@pytest.mark.parametrize("length", [11, 20])
+def test_a_snapshot_of_a_conflicting_history_is_refused(
+    tmp_path, early, capsys, length
+):
+    directory = new_node(tmp_path / "node")
+    with closing(ChainWriter(directory, [key_of("v1")])) as writer:
+        for _ in range(length):
+            writer.add()
+    assert run("restore", directory, early) == 3
+    assert "conflicts" in capsys.readouterr().err
+    assert head_and_signing(directory) == (length, True)
+
+
+@pytest.mark.parametrize("column", ["header", "certificate", "receipts"])
+def test_a_damaged_block_is_reported_and_later_blocks_are_kept(
+    folder, early, capsys, column
+):
+    sql(folder, f"UPDATE blocks SET {column} = x'01ff' WHERE height IN (12, 30)")
+    assert run("restore", folder, early) == 0
+    assert "block 30" in capsys.readouterr().out
+    assert heights(folder) == set(range(1, HEIGHT + 1)) - {30}
+
+
+@pytest.mark.parametrize("name", ["blocks", "state"])
+@pytest.mark.parametrize("intact", [0, 0.5])
+async def test_overwritten_files_are_replaced(folder, snapshot, name, intact):
+    for path, data in contents(folder / name).items():
+        if data:
+            path.write_bytes(data[: int(len(data) * intact)].ljust(len(data), b"x"))
+    assert run("restore", folder, snapshot) == 0
+    async with opened(folder) as node:
+        assert node.chain.view(node.chain.head.digest).slot(LOGGER, 0) == HEIGHT
+
+
+def test_a_prepared_block_is_kept_and_its_loss_is_refused_by_recover(folder, snapshot):
+    commit = prepared_record(HEIGHT + 1, 0)
+    assert commit.prepared
+    store, safety = stores(folder)
+    with store as blocks, safety as log:
+        blocks.put_body(HEIGHT + 1, commit.prepared.digest, b"block")
+        log.append([commit])
+    recover = ("recover", folder, "--above", HEIGHT, "--i-understand")
+    assert run("restore", folder, snapshot) == run(*recover) == 0
+    assert sql(folder, "SELECT block FROM bodies") == [(b"block",)]
+    shutil.rmtree(folder / "blocks")
+    assert run("restore", folder, snapshot) == 0
+    assert run(*recover) == 3
+
+
+def test_linked_folders_stay_on_their_disk(tmp_path, early, capsys):
+    directory, disk = new_node(tmp_path / "node"), tmp_path / "disk"
+    (disk / "lost+found").mkdir(parents=True)
+    for name in ("blocks", "state"):
+        shutil.rmtree(directory / name)
+        (directory / name).symlink_to("../disk")
+    for _ in range(3):
+        assert run("restore", directory, early, "--discard") == 0
+    assert head_and_signing(directory) == (12, False)
+    names = {path.name for path in disk.iterdir()}
+    assert names >= {"blocks.db", "lost+found", "blocks.replaced", "state.replaced.2"}
+    shutil.rmtree(disk)
+    assert run("restore", directory, early) == 4
+    assert "mount its disk" in capsys.readouterr().err
+
+
+def test_mount_points_are_restored_in_place(tmp_path, early):
+    directory = new_node(tmp_path / "node")
+    private = ["unshare", "--mount", "--map-root-user", "sh", "-ec"]
+    mounts = "mount -t tmpfs none blocks; mount --bind state state"
+    if subprocess.run([*private, mounts], cwd=directory).returncode:
+        pytest.skip("this user cannot create a mount namespace")
+    restore = '"$0" -m chandlery restore . "$1" --discard'
+    check = "ls blocks/blocks.db blocks/blocks.replaced state/state.replaced"
+    script = "; ".join([mounts, restore, restore, check])
+    subprocess.run([*private, script, sys.executable, early], cwd=directory, check=True)

@@ -51,10 +51,31 @@ def test_one_that_was_recovered_counts_until_it_signs_again(
 
 
 @pytest.mark.parametrize(
-    ("validators", "above", "code"), [(1, 0, 0), (1, 1, 3), (2, 1, 0), (2, 2, 3)]
+    ("validators", "above", "code"),
+    [(1, 0, 0), (1, 1, 3), (2, 0, 0), (2, 1, 3), (2, 2, 3)],
 )
 def test_a_needed_validator_is_not_silenced_for_long(
     tmp_path: Path, validators: int, above: int, code: int
 ) -> None:
     nodes = network(tmp_path, validators, 0)
     assert recover(nodes[0], "--above", str(above)) == code
+
+
+def test_a_validator_on_another_machine_may_be_one_block_ahead(tmp_path: Path) -> None:
+    nodes = network(tmp_path, 2, 0)
+    Path(nodes[1]).rename(tmp_path / "elsewhere")
+    assert recover(nodes[0], "--above", "1") == 0
+
+
+def test_a_height_that_no_node_has_is_refused_without_a_quorum(tmp_path: Path) -> None:
+    nodes = network(tmp_path, 4, 0, 1)
+    assert recover(nodes[0], "--above", "5") == 3
+
+
+def test_only_an_explicit_height_lifts_a_signing_ban(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    node = network(tmp_path, 4, 0)[0]
+    for words, height in ((["--above", "9"], 9), ([], 9), (["--above", "0"], 0)):
+        assert main(["restore", node, "--copied"]) == recover(node, *words) == 0
+        assert f"only above height {height}" in capsys.readouterr().out

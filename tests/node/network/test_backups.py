@@ -1,102 +1,122 @@
-"""The backup and restore procedure of docs/operating.md, on running networks."""
+"""One test for each row of the recovery table in docs/operating.md, on real nodes."""
 
-import json
-import os
 import shutil
-import subprocess
-import sys
-from collections.abc import Iterator
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from chandlery.common.timing import wait_until
-from tools.cluster import DEADLINE_S, Cluster
-
-GUIDE = Path(__file__).parents[3] / "docs/operating.md"
-
-
-def follow(heading: str, folder: Path, height: int = 0) -> None:
-    """Run the commands of one section of the guide."""
-    section = GUIDE.read_text().split(f"\n### {heading}\n")[1].split("\n#")[0]
-    commands = [
-        line.strip() for line in section.splitlines() if line.startswith("    ")
-    ]
-    assert commands
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    script = "\n".join(commands).replace("HEIGHT", str(height))
-    environment = {**os.environ, "PATH": path}
-    subprocess.run(["sh", "-ec", script], cwd=folder, env=environment, check=True)
+from chandlery.node.networks.layout import change_settings
+from tests.node.network.operated import Network, Node, procedures
+from tests.node.network.walk import PRUNING, Customer
 
 
-@pytest.fixture
-def network(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    made = Cluster(tmp_path / "net", validators=request.param)
-    yield made
-    made.down()
+def lose(node: Node, folder: str = "") -> Node:
+    node.kill()
+    shutil.rmtree(node.directory / folder)
+    return node
 
 
-def pay(network: Cluster) -> dict:
-    """Send a transfer through the first node and return its receipt."""
-    sender, node = network.accounts[0], network.nodes[0].eth
-    raw = network.transfer(sender, node.get_transaction_count(sender.address))
-    return node.wait_for_transaction_receipt(node.send_raw_transaction(raw), DEADLINE_S)
+def lost_disk(network: Network, row: str) -> None:
+    network.follow(row, [lose(network.nodes[3])])
 
 
-def assert_last_node_signs_again(network: Cluster, receipt: dict) -> None:
-    def signs() -> bool:
-        pay(network)
-        return bool(network.height(3)) and network.status(3)["consensus"]["can_sign"]
-
-    def signs_unless_restarting() -> bool:
-        try:
-            return signs()
-        except OSError:
-            return False
-
-    wait_until(signs_unless_restarting, "the restored validator signs", 3 * DEADLINE_S)
-    found = network.nodes[3].eth.get_transaction_receipt(receipt["transactionHash"])
-    assert found == receipt
-    network.assert_agreement()
-    assert [network.ask(at, "qbft_getEvidence") for at in range(4)] == [[]] * 4
+def behind_pruned_peers(network: Network, row: str) -> None:
+    *peers, late = network.nodes
+    network.close()
+    for peer in peers:
+        change_settings(peer.directory / "node.toml", PRUNING)
+        peer.start()
+    height = network.newest().height() + 2
+    Customer(network).make_blocks_until_pruned(height, peers)
+    network.follow(row, [late], NEWEST=peers[0].directory)
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("network", [4], indirect=True)
-def test_a_validator_is_restored_and_then_replaced_from_a_backup(network, tmp_path):
-    receipt, node = pay(network), network.directory / "node4"
-    network.wait_for_height(receipt["blockNumber"])
-    follow("Back up", tmp_path)
-    pay(network)
-
-    network.fault("kill", "node4")
-    wait_until(lambda: "node4" not in network.processes(), "the kill", DEADLINE_S)
-    shutil.rmtree(node / "blocks")
-    follow("Restore a node", tmp_path)
-    assert not (node / "safety.log").exists()
-    network.fault("restart", "node4")
-    assert_last_node_signs_again(network, receipt)
-
-    network.fault("kill", "node4")
-    wait_until(lambda: "node4" not in network.processes(), "the kill", DEADLINE_S)
-    shutil.rmtree(node)
-    follow("Join from a snapshot", tmp_path)
-    assert (node / "blocks.replaced").exists()
-    assert_last_node_signs_again(network, receipt)
+def lost_blocks(network: Network, row: str) -> None:
+    network.follow(row, [lose(network.nodes[3], "blocks")])
 
 
-@pytest.mark.parametrize("network", [1], indirect=True)
-def test_a_chain_of_one_validator_is_restored(network, tmp_path):
-    receipt, node = pay(network), network.directory / "node1"
-    network.fault("kill", "node1")
-    wait_until(lambda: not network.processes(), "the kill", DEADLINE_S)
-    (tmp_path / "backup").mkdir()
-    command = [sys.executable, "-m", "chandlery", "snapshot", "--json", str(node)]
-    command.append(str(tmp_path / "backup/chain.snapshot"))
-    height = json.loads(subprocess.check_output(command))["height"]
-    shutil.rmtree(node / "blocks")
-    shutil.rmtree(node / "state")
-    follow("Restore without a quorum", tmp_path, height)
-    network.fault("restart", "node1")
-    network.wait_for_height(height)
-    assert pay(network)["blockNumber"] > height >= receipt["blockNumber"]
+def damaged_safety_log(network: Network, row: str) -> None:
+    node = network.nodes[3]
+    node.kill()
+    (node.directory / "safety.log").write_text("damaged")
+    network.follow(row, [node])
+
+
+def only_the_key_is_left(network: Network, row: str) -> None:
+    """The node is a founder of a network that has grown from three validators."""
+    fourth, node = network.join(), network.nodes[2]
+    fourth.start()
+    network.vote_in(fourth)
+    node.kill()
+    kept = node.directory.rename(network.directory.with_name("kept"))
+    network.follow(row, [node], KEY_FILE=kept / "key.json")
+
+
+def lost_key(network: Network, row: str) -> None:
+    old = lose(network.nodes.pop())
+    network.follow(row, [old])
+    network.nodes.append(new := Node(old.directory))
+    network.invite(new)
+    new.start()
+    network.vote_in(new)
+    network.vote_out(old.address)
+    assert network.validators() == network.nodes
+
+
+def lost_quorum(network: Network, row: str) -> None:
+    half = len(network.nodes) // 2
+    network.close()
+    lost = [lose(node) for node in network.nodes[half:]]
+    newest = max(network.nodes[:half], key=lambda node: max(node.stored_heights()))
+    network.follow(row, lost, NEWEST=newest.directory)
+
+
+def lost_newest_blocks(network: Network, row: str) -> None:
+    shutil.copy(network.nodes[0].backup, network.snapshot)
+    network.follow(row, [lose(node, "blocks") for node in network.nodes])
+
+
+def lost_keys_of_a_quorum(network: Network, row: str) -> None:
+    lost = lose(network.nodes.pop())
+    network.close()
+    network.follow(row, network.nodes, ADDRESS=lost.address)
+    network.start()
+    network.join()  # The network's own genesis.json lacks the continuation record.
+
+
+LOSSES: dict[str, tuple[Callable[[Network, str], None], list[int]]] = {
+    "Any files, or the whole disk": (lost_disk, [4]),
+    "Blocks that all peers have pruned": (behind_pruned_peers, [4]),
+    "Blocks, without a backup": (lost_blocks, [4]),
+    "The safety log, or its latest votes": (damaged_safety_log, [4]),
+    "Everything but the key": (only_the_key_is_left, [3]),
+    "The key": (lost_key, [4]),
+    "Any files, but one node has the newest block": (lost_quorum, [2, 4]),
+    "The newest blocks, on every node": (lost_newest_blocks, [1, 4]),
+    "The keys of a quorum": (lost_keys_of_a_quorum, [2]),
+}
+"""For each row, a function that causes and repairs the loss, and network sizes."""
+
+
+@pytest.mark.parametrize(
+    ("row", "validators"),
+    [(row, size) for row in procedures() for size in LOSSES[row][1]],
+)
+def test_a_documented_recovery_ends_with_new_blocks(
+    tmp_path: Path, row: str, validators: int
+) -> None:
+    with closing(Network(tmp_path, validators)) as network:
+        network.start()
+        for node in network.nodes:
+            node.back_up()
+        network.assert_healthy()
+        LOSSES[row][0](network, row)
+        network.start()
+        # Validators that lose their votes together may repeat a vote differently.
+        network.assert_healthy(may_sign_twice=LOSSES[row][0] is lost_quorum)
+
+
+def test_every_loss_has_a_row_in_the_guide() -> None:
+    assert list(procedures()) == list(LOSSES)

@@ -1,0 +1,107 @@
+"""Verifies the blocks of a snapshot or of a damaged block store.
+
+Only the genesis file is trusted. Every block must carry a commit certificate from the
+validator set that results from the blocks before it. Its transactions and receipts must
+match its header. If blocks are omitted, verification assumes that former validator sets
+remain honest, as `node.chain.proofs.verify_finality` does.
+"""
+
+from collections import deque
+
+from chandlery.node.chain.binding import validate_body
+from chandlery.node.chain.block import Block, Header
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.validators import (
+    CommitCertificate,
+    Secp256k1Verifier,
+    SigningDomain,
+    ValidatorSet,
+    Verifier,
+    signers_between,
+    successors,
+    validate_certificate,
+)
+from chandlery.node.driver.heads import FinalBlock
+from chandlery.node.execution.chunks import ANCESTORS
+from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.storage.snapshot_file import (
+    BlockRecord,
+    SnapshotInvalid,
+)
+
+
+class ChainVerifier:
+    """Verifies a snapshot's blocks in ascending order, starting from the genesis block.
+    Heights may be skipped, because a snapshot need not contain every block.
+    """
+
+    def __init__(self, genesis: Genesis, verifier: Verifier | None = None) -> None:
+        self.genesis = genesis
+        self._verifier = verifier or Secp256k1Verifier()
+        self._domain = SigningDomain(genesis.chain_id, genesis.digest)
+        self._signers = genesis.validators
+        self.head: Header = genesis.header
+        self.digests: deque[Hash32] = deque([genesis.digest], ANCESTORS)
+        """The hashes of the last verified block and its consecutive ancestors, newest
+        first. The list restarts whenever the snapshot skips a height.
+        """
+        self.gaps: list[tuple[ChainVerifier, int]] = []
+        """For each range of skipped heights, a verifier that stands before the range,
+        and the first height after the range.
+        """
+
+    def branch(self) -> "ChainVerifier":
+        """Return an independent verifier that continues from the same block."""
+        other = ChainVerifier(self.genesis, self._verifier)
+        other.head, other._signers = self.head, self._signers
+        other.digests = self.digests.copy()
+        return other
+
+    def verify(self, record: BlockRecord) -> FinalBlock:
+        """Check the next block. Raises SnapshotInvalid."""
+        what = f"the block after block {self.head.number}"
+        try:
+            block = Block.decode(record.block)
+            what = f"block {block.header.number}"
+            self._check_link(block.header)
+            self._check_certificate(block.header, record.certificate)
+            validate_body(block, encoded=record.block, receipts=record.receipts)
+            signers = self._next_signers(block.header, record.validators)
+        except ValueError as error:
+            raise SnapshotInvalid(f"{what} is invalid: {error}") from error
+        if block.header.number > self.head.number + 1:
+            self.gaps.append((self.branch(), block.header.number))
+            self.digests.clear()
+        self.digests.appendleft(block.digest)
+        self.head, self._signers = block.header, signers
+        receipts = tuple(record.receipts)
+        return FinalBlock(
+            block, receipts, signers, (), record.block, record.certificate
+        )
+
+    def _check_link(self, header: Header) -> None:
+        before = self.head
+        if header.number <= before.number or (not before.number and header.number > 1):
+            raise ValueError("it is out of order")
+        if header.number == before.number + 1 and header.parent_hash != before.digest:
+            raise ValueError("it does not follow its parent")
+
+    def _check_certificate(self, header: Header, encoded: bytes) -> None:
+        certificate = CommitCertificate.decode(encoded)
+        if (certificate.height, certificate.digest) != (header.number, header.digest):
+            raise ValueError("the certificate is of another block")
+        signers = signers_between(
+            self.genesis.continued, self.head.number, header.number, self._signers
+        )
+        validate_certificate(certificate, signers, self._domain, self._verifier)
+
+    def _next_signers(self, header: Header, joined: bytes) -> ValidatorSet:
+        if found := successors(self.genesis.continued, header.number, header.digest):
+            return found
+        if header.extra_data == self._signers.digest:
+            return self._signers
+        starts = range(0, len(joined), 20)
+        signers = ValidatorSet(tuple(Address(joined[at : at + 20]) for at in starts))
+        if signers.digest != header.extra_data:
+            raise ValueError("the validator set is not the one in its header")
+        return signers

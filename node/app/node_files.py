@@ -1,0 +1,266 @@
+"""Backs up and restores a node's settings, invitations, shop files and keys.
+
+    packed = pack_files(config, keys=True)
+    plan_files(unpack_files(packed), directory).write()
+
+Unlike blocks, these files cannot be verified against the genesis. The node therefore
+signs them, and only a node with the same key restores them. Existing files are kept.
+
+    packed  RLP [RLP [[name, content], ...], signature]
+"""
+
+import logging
+import os
+import secrets
+import tomllib
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from shlex import quote
+from tempfile import TemporaryDirectory
+
+import tomlkit
+
+from chandlery.common.commands import CommandError
+from chandlery.common.documents import decode_text, read_text
+from chandlery.common.ethereum import rlp
+from chandlery.node.chain.genesis import Genesis, load_genesis
+from chandlery.node.config import NodeConfig, load_config
+from chandlery.node.networks.layout import NODE_NAME, change_settings, keep_from_git
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.secp256k1 import recover
+from chandlery.node.primitives.types import Address
+from chandlery.node.storage.directory import WRITTEN
+from chandlery.node.storage.keystore import (
+    KEY_FILE,
+    PASSWORD_FILE,
+    KeyFileError,
+    load_node_key,
+    node_address,
+    write_private,
+)
+from chandlery.node.storage.log_recovery import DISTRUSTED_LOG, SAFETY_LOG
+from chandlery.node.storage.safety_log import SafetyLogCorrupt, scan
+from chandlery.node.storage.snapshot_file import SnapshotInvalid
+from chandlery.node.storage.system import SYSTEM_FILES
+
+log = logging.getLogger("chandlery")
+
+CONFIG = "node.toml"
+NODE_LISTS = ("invited", "revoked", "known_nodes")
+SETTINGS = (CONFIG, "genesis.json", "shop.json", *NODE_LISTS)
+KEY_FILES = (PASSWORD_FILE, KEY_FILE)
+SECRETS = (*KEY_FILES, "tls/cert.pem", "tls/key.pem", "delivery.pem", "accounts.json")
+NETWORK_SETTINGS = ("../genesis.json", "../shop.json", "../descriptor.json")
+NETWORK_SECRETS = ("../delivery.pem", "../accounts.json")
+"""Files that the nodes of a local network share, in the network's directory."""
+SIGNING_PREFIX = b"chandlery node files\n"
+OMITTED_TOKEN = "(omitted)"
+"""Replaces the JSON-RPC token in a backup without keys. A restore generates a new
+token, because a port that needed one must not come back unprotected.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFiles:
+    """The files in a snapshot by relative path, and the node that signed them."""
+
+    owner: Address | None
+    contents: dict[str, bytes] = field(repr=False)
+
+
+def pack_files(config: NodeConfig, keys: bool) -> bytes:
+    """Return the node's signed files, which include its secrets if `keys` is set."""
+    directory = config.directory.resolve()
+    try:
+        key = load_node_key(directory)
+    except KeyFileError as error:
+        if keys:
+            raise
+        log.warning("the snapshot will lack the node's settings: %s", error)
+        return b""
+    names = [*SETTINGS, *(SECRETS if keys else ())]
+    if NODE_NAME.match(directory.name):
+        names += [*NETWORK_SETTINGS, *(NETWORK_SECRETS if keys else ())]
+    if keys:  # A certificate file may contain its private key too.
+        names += filter(_is_allowed, (config.public.certificate, config.public.key))
+    paths = {name: directory / name for name in names}
+    contents = {
+        name: path.read_bytes() for name, path in paths.items() if path.is_file()
+    }
+    if not keys and CONFIG in contents:
+        contents[CONFIG] = _without_token(contents[CONFIG])
+    body = rlp.encode([[name.encode(), data] for name, data in contents.items()])
+    return rlp.encode([body, key.sign(keccak256(SIGNING_PREFIX + body))])
+
+
+def _without_token(content: bytes) -> bytes:
+    text = decode_text(content, CONFIG)
+    if "token" not in text.lower():
+        return content
+    settings = tomllib.loads(text)  # This drops comments, which may hold a token too.
+    if settings.get("rpc", {}).get("token"):
+        settings["rpc"]["token"] = OMITTED_TOKEN
+    return tomlkit.dumps(settings).encode()
+
+
+def unpack_files(packed: bytes) -> NodeFiles:
+    """Decode the result of `pack_files`. Raises SnapshotInvalid."""
+    if not packed:
+        return NodeFiles(None, {})
+    try:
+        body, signature = map(rlp.to_bytes, rlp.to_list(rlp.decode(packed), 2))
+        owner = recover(keccak256(SIGNING_PREFIX + body), signature)
+        pairs = (rlp.to_list(pair, 2) for pair in rlp.to_list(rlp.decode(body)))
+        contents = {rlp.to_bytes(a).decode(): rlp.to_bytes(b) for a, b in pairs}
+    except ValueError as error:
+        raise SnapshotInvalid("the snapshot's files are malformed") from error
+    if not all(map(_is_allowed, contents)):
+        raise SnapshotInvalid("the snapshot has a file that is not a node's setting")
+    return NodeFiles(owner, contents)
+
+
+def _is_allowed(name: str) -> bool:
+    """Return whether a name is a known file, or could be the public port's certificate
+    or key inside the node's directory.
+    """
+    if name in (*SETTINGS, *SECRETS, *NETWORK_SETTINGS, *NETWORK_SECRETS):
+        return True
+    path = Path(name)
+    is_inside = not any(part.startswith((".", "/", *WRITTEN)) for part in path.parts)
+    return (
+        is_inside
+        and name.isprintable()
+        and path.suffix in (".pem", ".crt", ".cer", ".key")
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class FilePlan:
+    """The files that a restore adds to a node's directory, with a description."""
+
+    directory: Path
+    missing: dict[str, bytes] = field(repr=False)
+    changes: list[str]
+
+    def config(self, may_be_new: bool = False) -> NodeConfig:
+        """Return the configuration that the node has after `write`."""
+        with self._folder_with(CONFIG) as folder:
+            config = load_config(folder, may_be_new=may_be_new)
+        return replace(config, directory=self.directory)
+
+    def genesis(self) -> Genesis:
+        """Return the genesis that the node has after `write`."""
+        with self._folder_with("genesis.json") as folder:
+            return load_genesis(folder)
+
+    def write(self) -> None:
+        """Write the files. If `join` has created a node.toml in the meantime, its
+        addresses and ports override those of the backup.
+        """
+        config, addresses = self.directory / CONFIG, {}
+        if CONFIG in self.missing and config.exists():
+            for section, table in tomllib.loads(read_text(config)).items():
+                addresses |= {f"{section}.{key}": table[key] for key in table}
+        for name, content in self.missing.items():
+            _write(self.directory / name, content)
+            folder = self.directory / Path(name).parent
+            if (
+                name in (KEY_FILE, *NETWORK_SECRETS)
+                and not (folder / ".gitignore").exists()
+            ):
+                keep_from_git(folder)
+        if addresses:
+            change_settings(config, addresses)
+
+    @contextmanager
+    def _folder_with(self, name: str) -> Iterator[Path]:
+        if name not in self.missing:
+            yield self.directory
+            return
+        with TemporaryDirectory() as folder:
+            Path(folder, name).write_bytes(self.missing[name])
+            yield Path(folder)
+
+
+def _write(path: Path, content: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    fresh = path.with_name(f"{path.name}.new")
+    fresh.unlink(missing_ok=True)
+    write_private(fresh, content)
+    if os.geteuid() == 0:
+        owner = path.parent.stat()
+        os.chown(fresh, owner.st_uid, owner.st_gid, follow_symlinks=False)
+    fresh.replace(path)
+    SYSTEM_FILES.sync_folder(path.parent)
+
+
+def plan_files(backup: NodeFiles, directory: Path) -> FilePlan:
+    """Select the files that `chandlery restore` writes. Raises CommandError if the node
+    would be left without a key.
+    """
+    is_own = owner_of(directory) in (None, backup.owner)
+    contents = dict(backup.contents) if is_own else {}
+    key, password = (_existing(directory / name) for name in (KEY_FILE, PASSWORD_FILE))
+    if not key and KEY_FILE not in contents:
+        raise CommandError(
+            f"{directory} has no {KEY_FILE}, and the snapshot lacks this node's key. "
+            f"Use a snapshot that it made with --keys, copy {KEY_FILE} and "
+            f"{PASSWORD_FILE} there, or create a new node with `chandlery join GENESIS "
+            f"--dir {quote(str(directory))} --snapshot FILE`"
+        )
+    if key and key != contents.get(KEY_FILE):
+        contents.pop(PASSWORD_FILE, None)  # It would not decrypt this key file.
+    if not key and password and password != contents.get(PASSWORD_FILE, password):
+        raise CommandError(
+            f"{directory / PASSWORD_FILE} does not belong to the snapshot's key: move "
+            "it away, and run the command again"
+        )
+    if backup.contents and not is_own:
+        return FilePlan(
+            directory,
+            {},
+            ["the snapshot's settings are another node's, and are not used"],
+        )
+    return missing_files(contents, directory)
+
+
+def missing_files(contents: Mapping[str, bytes], directory: Path) -> FilePlan:
+    """Select those of the given files that the directory lacks."""
+    if not NODE_NAME.match(directory.resolve().name):
+        # The node has left its local network, and takes the shop's keys along.
+        shared = {Path(n).name: contents[n] for n in NETWORK_SECRETS if n in contents}
+        contents = shared | {n: data for n, data in contents.items() if ".." not in n}
+    present = {name: _existing(directory / name) for name in contents}
+    missing = {name: data for name, data in contents.items() if present[name] is None}
+    changed = [
+        name for name, data in present.items() if data not in (None, contents[name])
+    ]
+    changes = [f"files from the snapshot: {', '.join(missing)}"] if missing else []
+    if changed:
+        changes.append(f"kept, but different in the snapshot: {', '.join(changed)}")
+    if (omitted := f'"{OMITTED_TOKEN}"'.encode()) in missing.get(CONFIG, b""):
+        token = f'"{secrets.token_urlsafe(24)}"'.encode()
+        missing[CONFIG] = missing[CONFIG].replace(omitted, token)
+        changes.append(f"{CONFIG} gets a new [rpc] token, which its clients need")
+    return FilePlan(directory, missing, changes)
+
+
+def owner_of(directory: Path) -> Address | None:
+    """Return the node's address from its key, or else from its safety log."""
+    if _existing(directory / KEY_FILE):
+        return node_address(directory)
+    for name in (SAFETY_LOG, DISTRUSTED_LOG):
+        with suppress(SafetyLogCorrupt):
+            return scan(_existing(directory / name) or b"", name).binding.validator
+    return None
+
+
+def _existing(path: Path) -> bytes | None:
+    """Return a file's content, or None if the file is lost. An empty file is lost too,
+    unless it is a list of nodes, which the operator may have emptied.
+    """
+    path = path.resolve()  # The path may lead through a lost directory to its parent.
+    content = path.read_bytes() if path.exists() else None
+    return content if content or path.name in NODE_LISTS else None

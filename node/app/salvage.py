@@ -1,0 +1,209 @@
+"""Finds what a node keeps of its own blocks and state when it is restored.
+
+A restore usually follows damage, so the node's data is verified like a snapshot's.
+"""
+
+import logging
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from chandlery.node.app.chain_verifier import ChainVerifier
+from chandlery.node.app.main import state_settings
+from chandlery.node.chain.block import Block, Header
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.validators import CommitCertificate
+from chandlery.node.config import NodeConfig
+from chandlery.node.consensus import codec
+from chandlery.node.driver.heads import FinalBlock
+from chandlery.node.execution.chunks import CHUNK_LEAVES, START, Exportable, Importer
+from chandlery.node.execution.executor import Executor
+from chandlery.node.execution.select import choose, open_executor, open_importer
+from chandlery.node.storage.block_export import BlockExport, export_blocks
+from chandlery.node.storage.block_store import (
+    BLOCKS_FILE,
+    FileDamaged,
+    SqliteBlockStore,
+)
+from chandlery.node.storage.snapshot_file import BlockRecord, SnapshotInvalid
+
+log = logging.getLogger("chandlery")
+
+MAX_HEIGHT = 2**63 - 1
+MAX_UNREADABLE_HEIGHTS = 20_000
+"""The search for intact blocks ends after this many consecutive unreadable heights."""
+DISCARD = "To give up the node's own blocks instead, add --discard"
+
+
+class RestoreRefused(Exception):
+    """The restore would lose data. The message gives the next step."""
+
+    exit_code = 3
+
+
+def salvage_blocks(
+    folder: Path,
+    store: SqliteBlockStore,
+    verifier: ChainVerifier,
+    progress: Callable[[str], None],
+) -> list[str]:
+    """Copy everything that `store` lacks from the node's block store in `folder`, and
+    return a description. `verifier` has verified the blocks in `store`. Raises
+    RestoreRefused and StorageFailed.
+    """
+    path = folder / BLOCKS_FILE
+    if not path.is_file() or not path.stat().st_size:
+        return ["the node has no blocks of its own"]
+    salvage = _Salvage(store, progress)
+    with (
+        salvage.noting("its block store"),
+        export_blocks(folder, verifier.genesis) as own,
+    ):
+        if own.genesis_hash != verifier.genesis.digest:
+            raise RestoreRefused(f"{folder} belongs to another chain. {DISCARD}")
+        salvage.copy_blocks(own, verifier)
+        salvage.copy_other_records(own)
+    changes = [f"the node keeps {salvage.kept} blocks that the snapshot lacks"]
+    if salvage.damaged:
+        changes.append(f"damaged, and not kept: {', '.join(salvage.damaged)}")
+    return changes
+
+
+@dataclass(slots=True)
+class _Salvage:
+    """Copies what is intact in a block store, and lists what is not."""
+
+    store: SqliteBlockStore
+    progress: Callable[[str], None]
+    kept: int = 0
+    damaged: list[str] = field(default_factory=list)
+
+    @contextmanager
+    def noting(self, what: str) -> Iterator[None]:
+        """Record damage to `what`, and continue after the `with` statement."""
+        try:
+            yield
+        except (FileDamaged, ValueError):
+            self.damaged.append(what)
+
+    def copy_blocks(self, own: BlockExport, verifier: ChainVerifier) -> None:
+        """Fill the snapshot's gaps, and add the blocks after the snapshot."""
+        with self.noting("the last block that the snapshot has too"):
+            if shared := own.at(min(own.newest(), verifier.head.number)):
+                self._validate_same_history(shared)
+        gaps = [*verifier.gaps, (verifier.branch(), MAX_HEIGHT)]
+        self.store.insert_verified(
+            final for start, end in gaps for final in self._intact(own, start, end)
+        )
+
+    def copy_other_records(self, own: BlockExport) -> None:
+        """Copy prepared blocks, evidence of double signing and preimages."""
+        store, head = self.store, self.store.head()
+        with self.noting("its prepared blocks"):
+            for height, digest, block in own.bodies():
+                if head is None or height > head.height:
+                    store.put_body(height, digest, block)
+        with self.noting("its evidence of double signing"):
+            for evidence in own.evidence():
+                store.put_evidence(codec.decode_evidence(evidence))
+        with self.noting("some logged data of pruned blocks"):
+            for preimages in own.preimages(below=store.oldest):
+                store.add_preimages(preimages)
+
+    def _intact(
+        self, own: BlockExport, verifier: ChainVerifier, end: int
+    ) -> Iterator[FinalBlock]:
+        """Yield the valid blocks after the verifier's head and below `end`."""
+        height = readable = start = verifier.head.number
+        first_damaged = 0
+        while (height := height + 1) < min(end, readable + MAX_UNREADABLE_HEIGHTS):
+            try:
+                height = readable = own.first_height(height) or end
+                if height >= end or (record := own.at(height)) is None:
+                    break
+                if height in (start + 1, end - 1):
+                    self._validate_same_history(record)
+                final = verifier.verify(record)
+            except (FileDamaged, SnapshotInvalid, ValueError):
+                first_damaged = first_damaged or height
+                continue
+            self.kept += 1
+            self.progress(f"verified the node's own block {height:,}")
+            yield final
+        if first_damaged:
+            self.damaged.append(f"block {first_damaged} and any damaged later ones")
+
+    def _validate_same_history(self, record: BlockRecord) -> None:
+        """Refuse if an undamaged block contradicts the snapshot's block at its height
+        or at an adjacent height. That happens after a chain was rolled back.
+        """
+        header = Block.decode(record.block).header
+        if CommitCertificate.decode(record.certificate).digest != header.digest:
+            raise ValueError("the block is damaged")
+        parent, same, child = (
+            self.store.header_at(header.number + n) for n in (-1, 0, 1)
+        )
+        if (
+            (parent and parent.digest != header.parent_hash)
+            or (same and same.digest != header.digest)
+            or (child and child.parent_hash != header.digest)
+        ):
+            raise RestoreRefused(
+                f"the node's block {header.number} conflicts with the snapshot, so one "
+                f"of them is from before a rollback. Use another snapshot. {DISCARD}"
+            )
+
+
+def intact_state_height(
+    config: NodeConfig,
+    genesis: Genesis,
+    store: SqliteBlockStore,
+    lowest: int,
+    scratch: Path,
+    progress: Callable[[str], None],
+) -> int | None:
+    """Return the height of the node's own state if it is at least `lowest`, and if the
+    state has the root of that block in `store`. `scratch` names a temporary folder.
+    """
+    folder, heights = config.directory / "state", []
+    for kind in filter(None, (config.executor.kind, config.executor.verify_with)):
+        if not (folder / choose(kind)).exists():
+            return None
+        try:
+            opened = open_executor(kind, folder, genesis, "", state_settings(config))
+            with closing(opened) as executor:
+                height, digest = executor.head
+                header = store.header_at(height)
+                if height < lowest or header is None or header.digest != digest:
+                    return None
+                with closing(open_importer(kind, scratch, genesis)) as importer:
+                    _validate_root(executor, importer, header, progress)
+        except (KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:  # A corrupt page can even cause a Rust panic.
+            log.warning("the node's own state is not usable: %s", error)
+            return None
+        finally:
+            shutil.rmtree(scratch, ignore_errors=True)
+        heights.append(height)
+    return min(heights)
+
+
+def _validate_root(
+    executor: Executor,
+    importer: Importer,
+    header: Header,
+    progress: Callable[[str], None],
+) -> None:
+    """Recompute the state root from every account. Raises ValueError if it is wrong."""
+    view = executor.view(header.digest)
+    assert isinstance(view, Exportable)
+    cursor: bytes | None = START
+    while cursor is not None:
+        accounts, codes, cursor = view.export(cursor, CHUNK_LEAVES)
+        importer.add(accounts, codes)
+        progress("verifying the node's own state")
+    if importer.finish(header, [header.digest]) != header.state_root:
+        raise ValueError(f"it does not have the state root of block {header.number}")

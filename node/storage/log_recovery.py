@@ -1,0 +1,227 @@
+"""Replaces a safety log that is lost or outdated, so that its validator can sign again.
+
+    votes = surviving_votes(folder, binding)
+    state = plan_recovery(NodeFacts(name, address, height, votes), validators, above)
+    install_log(folder, binding, state, stamp)
+
+The decisions are pure functions, and files are accessed through `Files`, so all of this
+also runs on a simulated disk.
+"""
+
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+from chandlery.node.chain.validators import faulty_max
+from chandlery.node.consensus.safety import SafetyState
+from chandlery.node.primitives.types import Address, Hash32
+from chandlery.node.storage.safety_log import (
+    Binding,
+    FileSafetyLog,
+    SafetyLogCorrupt,
+    scan,
+    state_of,
+)
+from chandlery.node.storage.system import SYSTEM_FILES, Files
+
+SAFETY_LOG = "safety.log"
+DISTRUSTED_LOG = f"{SAFETY_LOG}.before-restore"
+"""The name of the safety log after a restore. Its votes still bind the validator, but
+it may lack the most recent ones.
+"""
+FROM_NEWEST = (
+    "Stop all nodes, restore this one from a snapshot of the node that has the newest "
+    "block, and run again with --above and that block's height"
+)
+
+
+class RecoveryRefused(Exception):
+    """The chain could not continue after this recovery. The message gives the next
+    step.
+    """
+
+    exit_code = 3
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFacts:
+    """What a node's directory contains: the height of its newest block, its votes, and
+    the hashes of the blocks that it has prepared but that are not final.
+    """
+
+    name: str
+    address: Address
+    height: int
+    votes: SafetyState
+    bodies: frozenset[Hash32] = frozenset()
+
+    def can_sign(self, height: int) -> bool:
+        """Return whether the node's safety log allows signing at this height."""
+        votes = self.votes
+        return votes.can_sign and votes.sign_above < height and votes.height <= height
+
+
+def resumed_state(known: SafetyState, stored: int, above: int | None) -> SafetyState:
+    """Return the contents of a new log that keeps the known votes and signing ban.
+
+    The log forbids signing up to `above`, and at least up to `stored`, the height of
+    the node's newest block. The default is one height more, because the validator may
+    already have voted on the next block.
+    """
+    limit = max(stored + 1 if above is None else above, stored, known.sign_above)
+    return SafetyState(known.records if known.height > limit else (), limit)
+
+
+def plan_recovery(
+    node: NodeFacts,
+    validators: Sequence[Address],
+    above: int | None,
+    others: Sequence[NodeFacts] = (),
+    discard: bool = False,
+) -> SafetyState:
+    """Return the contents of the log that `chandlery recover` writes, or raise
+    RecoveryRefused. `others` are the nodes whose directories are known.
+
+    A signing ban is the node's estimate of how far its lost votes reach, so a height
+    from the operator replaces it. Recorded votes stay, unless `discard` is set.
+    """
+    known = node.votes
+    if above is not None:
+        known = SafetyState(() if discard else known.records)
+    state = resumed_state(known, node.height, above)
+    if above is not None:
+        _validate_votes(state, node, others)
+    if node.address in validators:
+        limit = None if above is None else state.sign_above
+        _validate_quorum(node, validators, limit, others)
+    return state
+
+
+def silent_validators(
+    others: Sequence[NodeFacts], validators: Sequence[Address], height: int
+) -> list[str]:
+    """Return the names of the validators in `others` that cannot sign at a height."""
+    able = {other.address for other in others if other.can_sign(height)}
+    names = {other.address: other.name for other in others}
+    return [name for who, name in names.items() if who in set(validators) - able]
+
+
+def _validate_votes(
+    state: SafetyState, node: NodeFacts, others: Sequence[NodeFacts]
+) -> None:
+    """Refuse if the votes refer to blocks that may be gone, because the validator would
+    wait for those blocks forever.
+    """
+    lock = state.prepared
+    is_block_lost = lock is not None and not any(
+        lock.digest in one.bodies or one.height >= state.height
+        for one in (node, *others)
+    )
+    if is_block_lost or state.height > state.sign_above + 1:
+        raise RecoveryRefused(
+            f"this validator signed at height {state.height}, but its blocks end at "
+            f"{node.height}. {FROM_NEWEST}. Only if no node has the later blocks and "
+            "you give them up, add --discard"
+        )
+
+
+def _validate_quorum(
+    node: NodeFacts,
+    validators: Sequence[Address],
+    limit: int | None,
+    others: Sequence[NodeFacts],
+) -> None:
+    """If the next block needs this validator, refuse any `limit` other than the height
+    of the newest block.
+    """
+    newest = max((node, *others), key=lambda one: one.height)
+    silent = silent_validators(others, validators, newest.height + 1)
+    if len(silent) < faulty_max(len(validators)) or limit == newest.height:
+        return
+    unseen = set(validators) - {one.address for one in (node, *others)}
+    if unseen and limit == newest.height + 1:
+        return  # A validator on another machine may have stopped one block later.
+    cause = f"the next block needs this validator ({len(validators)} in all)"
+    if silent:
+        cause = f"{', '.join(silent)} cannot sign block {newest.height + 1} either"
+    raise RecoveryRefused(
+        f"{cause}, so --above must be the height of the chain's newest block. The "
+        f"newest block here is {newest.height}, in {newest.name}. Stop all nodes, and "
+        f"run again with --above {newest.height}. If a node elsewhere has a newer "
+        "block, first restore this node from a snapshot of that one"
+    )
+
+
+def read_votes(
+    path: Path, genesis_hash: Hash32, validator: Address, files: Files = SYSTEM_FILES
+) -> SafetyState:
+    """Return the contents of a safety log. The result's `can_sign` is False if the file
+    is missing, is corrupt, or belongs to another validator or chain.
+    """
+    try:
+        found = scan(files.read(path), str(path))
+    except (FileNotFoundError, SafetyLogCorrupt):
+        return SafetyState(can_sign=False)
+    owner = found.binding.validator, found.binding.genesis_hash
+    if owner != (validator, genesis_hash):
+        return SafetyState(can_sign=False)
+    return state_of(found.payloads)
+
+
+def surviving_votes(
+    folder: Path, binding: Binding, files: Files = SYSTEM_FILES
+) -> SafetyState:
+    """Return the latest votes and the highest signing ban in a node's safety logs."""
+    states = [
+        read_votes(folder / name, binding.genesis_hash, binding.validator, files)
+        for name in (SAFETY_LOG, DISTRUSTED_LOG)
+    ]
+    latest = max(states, key=_progress)
+    return SafetyState(latest.records, max(state.sign_above for state in states))
+
+
+def _progress(state: SafetyState) -> tuple[int, int, int]:
+    round_ = max((record.round for record in state.records), default=0)
+    return state.height, round_, len(state.records)
+
+
+def distrust_log(folder: Path, files: Files = SYSTEM_FILES) -> None:
+    """Rename the safety log, so that the node stops signing until it has a new one."""
+    _rename_if_present(folder / SAFETY_LOG, folder / DISTRUSTED_LOG, files)
+    files.sync_folder(folder)
+
+
+def install_log(
+    folder: Path,
+    binding: Binding,
+    state: SafetyState,
+    stamp: str,
+    files: Files = SYSTEM_FILES,
+) -> Path | None:
+    """Write a new safety log that contains `state`. The old logs get the suffix
+    `stamp`. Return the new path of the old `safety.log`, if there was one.
+    """
+    # A crash must not leave an empty log, which would allow signing at any height.
+    path, fresh = folder / SAFETY_LOG, folder / f"{SAFETY_LOG}.new"
+    files.remove(fresh)
+    FileSafetyLog.create(fresh, binding, files)
+    with closing(FileSafetyLog(fresh, binding, files)) as log:
+        log.forbid(state.sign_above)
+        log.append(state.records)
+    kept = _rename_if_present(path, folder / f"{SAFETY_LOG}.{stamp}", files)
+    files.replace(fresh, path)
+    files.sync_folder(folder)
+    distrusted = folder / DISTRUSTED_LOG
+    _rename_if_present(distrusted, Path(f"{distrusted}.{stamp}"), files)
+    files.sync_folder(folder)
+    return kept
+
+
+def _rename_if_present(path: Path, target: Path, files: Files) -> Path | None:
+    try:
+        files.read(path)
+    except FileNotFoundError:
+        return None
+    files.replace(path, target)
+    return target
