@@ -66,6 +66,7 @@ _VARIABLES = {
     "hostaddr": "PGHOSTADDR",
     "port": "PGPORT",
     "options": "PGOPTIONS",
+    "connect_timeout": "PGCONNECT_TIMEOUT",
 }
 
 
@@ -107,8 +108,8 @@ class Dsn:
         return found
 
     def with_environment(self) -> "Dsn":
-        """Return a copy with defaults from PGSERVICE, PGHOST, PGHOSTADDR, PGPORT and
-        PGOPTIONS. Raises InvalidDsn.
+        """Return a copy with defaults from PGSERVICE, PGHOST, PGHOSTADDR, PGPORT,
+        PGOPTIONS and PGCONNECT_TIMEOUT. Raises InvalidDsn.
         """
         service = os.environ.get("PGSERVICE")
         defaults = {

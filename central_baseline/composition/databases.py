@@ -146,6 +146,7 @@ def elected_cluster(
         clients=where.database_clients,
         lease_s=detection.lease_s,
         silence_s=detection.silence_s,
+        web_regions=len(rung.web_regions),
     )
     # If the nodes have several hosts, only the first node's host runs the setup.
     setup = ClusterSetup(cluster, is_done=not where.is_here(nodes[0].name))

@@ -51,6 +51,7 @@ from typing import Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar
 
 import asyncpg
 
+from chandlery.central_baseline.db.connecting import Connector
 from chandlery.central_baseline.dsn import Dsn
 from chandlery.common.showing import shown_error
 
@@ -352,8 +353,7 @@ async def connected(dsn: Dsn) -> AsyncIterator[asyncpg.Connection]:
     """Open a single connection for administrative tasks. Statement caching is off, so
     that the connection also works through a connection pooler.
     """
-    arguments = {"timeout": STATEMENT_TIMEOUT_S, **dsn.driver_arguments()}
-    connection = await asyncpg.connect(**arguments, statement_cache_size=0)
+    connection = await Connector(STATEMENT_TIMEOUT_S).connect(dsn)
     try:
         yield connection
     finally:
@@ -393,13 +393,15 @@ class Database:
         may lack recently acknowledged writes.
         """
         self._dsn = dsn
-        self._wanted = "read-write" if is_primary else None
+        self._options = {"application_name": name}
+        if is_primary:
+            self._options["target_session_attrs"] = "read-write"
+        self._connector = Connector(CONNECT_S)
         self._statement_cache = STATEMENT_CACHE
         # Text of the last connection error, kept to avoid logging the same error
         # repeatedly.
         self._refusal = ""
         self._patience_s = patience_s
-        self._name = name
         self._pool = Pool(self._connect, connections)
         # Synchronous replication warnings from PostgreSQL, by connection. After such a
         # warning, it is unknown whether the commit reached a standby.
@@ -436,6 +438,15 @@ class Database:
         """Run a read-only statement and return its first row, or None."""
         rows = await self.read(sql, *values)
         return rows[0] if rows else None
+
+    async def scan(self, sql: str) -> list[Row]:
+        """Run a slow read-only statement, to which `patience_s` does not apply."""
+        try:
+            return await self._read_once(sql, timeout_s=STATEMENT_TIMEOUT_S)
+        except STATEMENT_FAILURES as error:
+            if outcome_of(error) is None:
+                raise
+            raise DatabaseUnavailable(str(error)) from error
 
     @retried_on_conflict
     async def write(self, sql: str, *values: Any) -> list[Row]:
@@ -507,10 +518,12 @@ class Database:
             # Retrieve the exception so that asyncio does not log it as unhandled.
             ended.exception()
 
-    async def _read_once(self, sql: str, *values: Any) -> list[Row]:
+    async def _read_once(
+        self, sql: str, *values: Any, timeout_s: float | None = None
+    ) -> list[Row]:
         connection = await self._acquire()
         watchdog = asyncio.get_running_loop().call_later(
-            self._patience_s or STATEMENT_TIMEOUT_S, connection.terminate
+            timeout_s or self._patience_s or STATEMENT_TIMEOUT_S, connection.terminate
         )
         try:
             rows: list[Row] = await connection.fetch(sql, *values)
@@ -548,15 +561,10 @@ class Database:
         return warning
 
     async def _connect(self) -> asyncpg.Connection:
-        arguments = {"timeout": CONNECT_S, **Dsn.parse(self._dsn).driver_arguments()}
-        arguments["server_settings"]["application_name"] = self._name
+        dsn = Dsn.parse(self._dsn).replacing(**self._options)
         statement_cache = self._statement_cache
         try:
-            connection = await asyncpg.connect(
-                **arguments,
-                statement_cache_size=statement_cache,
-                target_session_attrs=self._wanted,
-            )
+            connection = await self._connector.connect(dsn, statement_cache)
             has_pooler = await self._prepare(connection)
         except TimeoutError as error:
             raise ConnectionError("the connection attempt timed out") from error

@@ -503,7 +503,7 @@ async def read_copy(database: Database) -> dict[str, object] | None:
     the node does not respond.
     """
     try:
-        row = (await database.read(_COPY))[0]
+        row = (await database.scan(_COPY))[0]
     except (DatabaseUnavailable, Overloaded):
         return None
     return {

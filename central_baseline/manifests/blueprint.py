@@ -56,6 +56,7 @@ from chandlery.central_baseline.servers.haproxy import (
 from chandlery.central_baseline.servers.patroni import (
     Cluster,
     NodePlace,
+    cluster_settings,
     patroni_config,
 )
 from chandlery.central_baseline.servers.postgres import (
@@ -87,8 +88,8 @@ class Port:
 
 @dataclass(frozen=True)
 class Probe:
-    """A health check of kind "http", "tcp" or "dns". `subject` is the HTTP path or the
-    DNS name to query.
+    """A health check of kind "http", "tcp", "dns" or "postgres". `subject` is the HTTP
+    path or the DNS name to query.
     """
 
     kind: str
@@ -98,6 +99,13 @@ class Probe:
     @property
     def command(self) -> list[str]:
         """The command that runs this check inside the container."""
+        if self.kind == "postgres":
+            server = [
+                f"--host={HERE}",
+                f"--port={self.port}",
+                f"--username={SUPERUSER}",
+            ]
+            return [f"{POSTGRES_PROGRAMS}/pg_isready", *server]
         place = ["127.0.0.1", str(self.port), self.subject]
         return [*PROGRAM, self.kind, *filter(None, place)]
 
@@ -126,6 +134,8 @@ class Container:
     stop_signal: Signals = SIGTERM  # This signal triggers a graceful shutdown.
     # Seconds allowed for a graceful shutdown, after which the container is killed.
     grace_s: int = 30
+    # A stricter check for Kubernetes readiness. If it is set, `probe` checks liveness.
+    readiness: Probe | None = None
 
     @property
     def configs(self) -> list[File]:
@@ -197,6 +207,12 @@ class Blueprint:
 
     def unit(self, name: str) -> Unit:
         return next(unit for unit in self.units if unit.name == name)
+
+    @property
+    def cluster_members(self) -> list[Unit]:
+        """The database nodes and etcd members, which must restart one at a time."""
+        members = [unit for unit in self.units if unit.role in ("database", "etcd")]
+        return members if len(members) > 1 else []
 
     def targets_of(self, name: str) -> Sequence[Allowed]:
         return [rule for rule in self.allowed if rule.source == name]
@@ -421,6 +437,7 @@ def database_container(
         memory_mb=database_memory_mb(size),
         stop_signal=PostgresServer.stop_signal,
         grace_s=60,
+        readiness=Probe("postgres", POSTGRES),
     )
 
 
@@ -443,7 +460,7 @@ def node_unit(place: NodePlace, cluster: Cluster, size: DatabaseSize) -> Unit:
         (
             "python",
             "-m",
-            "chandlery.central_baseline.servers.patroni_patches",
+            "chandlery.central_baseline.servers.watchdog",
             f"{FILES}/patroni.json",
         ),
         Probe("http", AGENT, "/liveness"),
@@ -451,6 +468,8 @@ def node_unit(place: NodePlace, cluster: Cluster, size: DatabaseSize) -> Unit:
         keeps=True,
         memory_mb=database_memory_mb(size) + 128,
         grace_s=60,
+        # /liveness also succeeds while PostgreSQL is stopped or is being cloned.
+        readiness=Probe("http", AGENT, "/readiness"),
     )
     ports: tuple[Port, ...] = (Port("postgres", POSTGRES), Port("agent", AGENT))
     if not cluster.etcd_hosts:
@@ -704,7 +723,8 @@ class _Builder:
             ports = (Port("postgres", POSTGRES),)
             self._units.append(Unit("database", "database", (postgres,), ports))
         self._units.append(self._setup())
-        self._allow(["setup"], self._named("database"), POSTGRES)
+        needed = (POSTGRES, AGENT) if self._nodes else (POSTGRES,)
+        self._allow(["setup"], self._named("database"), *needed)
 
     def _add_web(self) -> None:
         cores = 1.0 if self._rung.pinned else None
@@ -808,6 +828,7 @@ class _Builder:
             own_etcd if self._options.includes_etcd else self._options.etcd_hosts,
             self._secrets.raft,
             clients="all",
+            web_regions=len(self._rung.web_regions),
         )
 
     def _database_settings(self) -> dict[str, object]:
@@ -834,11 +855,17 @@ class _Builder:
             rest = "?target_session_attrs=read-write" if self._nodes else ""
             login = f"{SUPERUSER}:{self._secrets.rung.superuser}"
             dsn = f"postgresql://{login}@{','.join(places)}/postgres{rest}"
-        settings = {
+        settings: dict[str, object] = {
             "dsn": dsn,
             "name": self._options.names.database,
             "passwords": self._passwords,
         }
+        if self._nodes:
+            settings["patroni"] = {
+                "nodes": [(node.host, node.rest_port) for node in self._nodes],
+                "token": self._secrets.rung.admin_token,
+                "settings": cluster_settings(self._cluster()),
+            }
         text = json.dumps(settings, indent=2)
         container = Container(
             "setup",

@@ -10,7 +10,8 @@ The first form does one of two things, depending on the keys in the JSON file:
   PostgreSQL receives the container's signals.
 - {"dsn", "name"?, "passwords": {"superuser", "shop", "auditor"}}: It connects with the
   superuser URL `dsn`, waits for a server that accepts writes, and installs the shop
-  there (see db/installation.py).
+  there (see db/installation.py). With the key "patroni", it also updates the cluster's
+  stored settings, which Patroni reads from its own file only at the first start.
 
 The second form is a health check that exits with code 0 on success. `http HOST PORT
 PATH` expects status 200, `tcp HOST PORT` a connection, and `dns HOST PORT NAME` an
@@ -90,6 +91,8 @@ def create_database(known: dict[str, Any]) -> int:
     try:
         names = shop_names(known.get("name"), dsn)
         applied = asyncio.run(make_ready(dsn, passwords, names=names))
+        if "patroni" in known:
+            update_cluster(**known["patroni"])
     except CentralError as error:
         print(f"setup: {error}", file=sys.stderr)
         return error.exit_code
@@ -98,6 +101,21 @@ def create_database(known: dict[str, Any]) -> int:
         return 1
     print(f"the shop's database is ready ({applied} migrations applied)")
     return 0
+
+
+def update_cluster(
+    nodes: list[tuple[str, int]], token: str, settings: dict[str, Any]
+) -> None:
+    """Store Patroni's settings through the first node that responds. Raises OSError."""
+    from chandlery.central_baseline.servers.patroni import store_settings
+
+    problems = []
+    for host, port in nodes:
+        try:
+            return store_settings(host, port, token, settings)
+        except OSError as error:
+            problems.append(f"{host}: {error}")
+    raise OSError(f"no node stored Patroni's settings ({'; '.join(problems)})")
 
 
 def works(kind: str, host: str, port: int, subject: str = "") -> bool:

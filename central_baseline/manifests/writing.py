@@ -20,6 +20,7 @@ from chandlery.central_baseline.errors import RefusedError, UsageError
 from chandlery.central_baseline.manifests.blueprint import (
     ADDRESSES,
     ADMIN,
+    AGENT,
     FILES,
     HERE,
     SCRATCH,
@@ -31,6 +32,7 @@ from chandlery.central_baseline.manifests.blueprint import (
     ManifestOptions,
     ManifestSecrets,
     Port,
+    Probe,
     Unit,
     check_used,
     compose_addresses,
@@ -80,6 +82,7 @@ TEMPLATES.globals |= {
     "FILES": FILES,
     "HOLDER": HOLDER,
     "IDLE": IDLE,
+    "IS_PRIMARY": Probe("http", AGENT, "/primary"),
     "SCRATCH": SCRATCH,
     "STATE": STATE,
     "USER": USER,
@@ -133,13 +136,15 @@ def write_manifests(options: ManifestOptions, form: str, folder: Path) -> list[P
         return [folder / "Dockerfile", _write_compose(blueprint, folder), target]
     _write(folder / "kubernetes.yaml", fill_in("kubernetes", blueprint))
     _write(folder / "secrets.yaml", fill_in("secrets", blueprint), 0o600)
+    if blueprint.cluster_members:
+        _write(folder / "upgrade.sh", fill_in("upgrade", blueprint, "sh"), 0o755)
     names = ("Dockerfile", "kubernetes.yaml", "secrets.yaml")
     return [*(folder / name for name in names), target]
 
 
-def fill_in(template: str, blueprint: Blueprint) -> str:
+def fill_in(template: str, blueprint: Blueprint, suffix: str = "yaml") -> str:
     """Render one of the Jinja templates in this directory."""
-    return TEMPLATES.get_template(f"{template}.yaml.j2").render(
+    return TEMPLATES.get_template(f"{template}.{suffix}.j2").render(
         blueprint=blueprint,
         name=f"chandlery-{blueprint.rung}",
         units=blueprint.units,

@@ -35,6 +35,9 @@ from chandlery.common.processes.children import Command
 
 BACKEND = "app"
 MAX_CONNECTIONS = 4000
+MAX_PROXY_CONNECTIONS = 1000
+SPARE_FILES = 200
+"""Open files that HAProxy may use for its listeners, health checks and threads."""
 MAX_REQUESTS_PER_SERVER = 256
 """Maximum number of concurrent requests that a load balancer sends to one app server.
 """
@@ -185,6 +188,15 @@ class BalancerServer(InstalledServer):
         return await http_status(self._place.host, self._place.port, "/health") == 200
 
 
+def _file_limit(connections: int) -> str:
+    """Return the haproxy.cfg line that allows about this many client connections.
+
+    HAProxy refuses to start if a global `maxconn` needs more open files than the system
+    allows. With `fd-hard-limit`, it derives `maxconn` from the lower of the two limits.
+    """
+    return f"fd-hard-limit {2 * connections + SPARE_FILES}"
+
+
 def _shedding_rules() -> str:
     return f"""\
     acl is_read method GET HEAD OPTIONS
@@ -212,7 +224,7 @@ def balancer_config(
 global
     log stdout format raw local0 notice
     stats socket {quote(str(place.socket))} mode 600 level admin
-    maxconn {MAX_CONNECTIONS}
+    {_file_limit(MAX_CONNECTIONS)}
     hard-stop-after 5s
 
 {resolvers}defaults
@@ -414,7 +426,7 @@ def proxy_config(
     return f"""\
 global
     log stdout format raw local0 notice
-    maxconn 1000
+    {_file_limit(MAX_PROXY_CONNECTIONS)}
 
 {resolvers}defaults
     log global

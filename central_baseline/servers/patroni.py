@@ -11,7 +11,7 @@ extra server but is deprecated upstream. The code calls a node's Patroni process
 "agent".
 
 Source: Patroni 4.1 documentation, "YAML configuration", "Replication modes", "REST API"
-(/cluster).
+(/cluster), "DCS Failsafe Mode".
 """
 
 import asyncio
@@ -50,11 +50,20 @@ SILENCE_S = 5.0
 LOOP_S = 1
 RETRY_S = 3
 PATCH_TIMEOUT_S = 5.0
+MAX_SLOT_WAL = "2GB"
+"""Maximum WAL that a node keeps for an absent standby. By default, PostgreSQL keeps it
+until the disk is full. A standby that falls further behind must be cloned again.
+"""
+SMALL_WAL_SEGMENTS = {"wal-segsize": "1"}
+"""The initdb option for a cluster that spans regions, in MB. After a failover, commits
+wait while a standby fetches the current segment from its start, once for each of the
+two timelines. Between regions, that takes many seconds with the default of 16 MB.
+"""
 REPLICATION = "replicator"
 REWIND = "rewinder"
 OWN_PASSWORD_FILE = "pgpass"
 OPERATOR = "operator"
-AGENT = (*PYTHON_MODULE, "chandlery.central_baseline.servers.patroni_patches")
+AGENT = (*PYTHON_MODULE, "chandlery.central_baseline.servers.watchdog")
 
 
 @dataclass(frozen=True)
@@ -103,6 +112,15 @@ class Cluster:
     )
     lease_s: int = LEASE_S
     silence_s: float = SILENCE_S
+    # Number of regions with app servers, or 0 without regions. The nodes are assigned
+    # in turn to these regions and to one more, which only completes the majority.
+    web_regions: int = 0
+
+    def is_remote(self, node: NodePlace) -> bool:
+        """Return True if the node is in the region that has no app servers."""
+        return bool(self.web_regions) and (
+            node in self.nodes[self.web_regions :: self.web_regions + 1]
+        )
 
     @property
     def data_folders(self) -> list[Path]:
@@ -129,24 +147,28 @@ async def update_settings(node: NodePlace, cluster: Cluster) -> None:
     """Update the cluster's stored Patroni settings to match `cluster`. Raises OSError
     if Patroni rejects them.
     """
-    await asyncio.to_thread(_patch_config, node, cluster)
+    token, settings = cluster.secrets.admin_token, cluster_settings(cluster)
+    await asyncio.to_thread(store_settings, node.host, node.rest_port, token, settings)
 
 
-def _patch_config(node: NodePlace, cluster: Cluster) -> None:
-    word = f"{OPERATOR}:{cluster.secrets.admin_token}".encode()
+def store_settings(
+    host: str, port: int, token: str, settings: Mapping[str, Any]
+) -> None:
+    """Change the dynamic configuration through one node's REST API. Raises OSError."""
+    word = f"{OPERATOR}:{token}".encode()
     headers = {"Authorization": f"Basic {base64.b64encode(word).decode()}"}
-    connection = HTTPConnection(node.host, node.rest_port, timeout=PATCH_TIMEOUT_S)
+    connection = HTTPConnection(host, port, timeout=PATCH_TIMEOUT_S)
     try:
-        text = json.dumps(cluster_settings(cluster))
+        text = json.dumps(settings)
         connection.request("PATCH", "/config", text, headers)
         reply = connection.getresponse()
         said = reply.read().decode(errors="replace")
     except HTTPException as error:
-        raise OSError(f"the agent of {node.name} does not answer: {error}") from error
+        raise OSError(f"Patroni at {host}:{port} does not answer: {error}") from error
     finally:
         connection.close()
     if reply.status != HTTPStatus.OK:
-        raise OSError(f"the agent of {node.name} refused its settings: {said[:200]}")
+        raise OSError(f"Patroni at {host}:{port} refused its settings: {said[:200]}")
 
 
 class PatroniServer(InstalledServer):
@@ -222,6 +244,8 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
             },
         },
         **_lease_store(place, cluster),
+        # Among standbys with equal WAL, promote one that is near the app servers.
+        "tags": {"failover_priority": 1 if cluster.is_remote(place) else 2},
         "bootstrap": {
             "dcs": cluster_settings(cluster),
             "initdb": [
@@ -229,6 +253,7 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
                 {"locale": "C"},
                 "data-checksums",
                 {"sync-method": SYNC_METHOD},
+                *([SMALL_WAL_SEGMENTS] if cluster.web_regions else []),
             ],
         },
         "postgresql": {
@@ -294,6 +319,10 @@ def cluster_settings(cluster: Cluster) -> Mapping[str, Any]:
         "check_timeline": True,
         # Fail over immediately instead of waiting for a crashed primary to restart.
         "primary_start_timeout": 0,
+        # Kill a primary that does not shut down, so that a switchover can finish.
+        "primary_stop_timeout": cluster.lease_s,
+        # While the lease store is unavailable, keep a primary that reaches all nodes.
+        "failsafe_mode": True,
         "synchronous_mode": "quorum",
         "synchronous_mode_strict": True,
         "synchronous_node_count": 1,
@@ -304,6 +333,7 @@ def cluster_settings(cluster: Cluster) -> Mapping[str, Any]:
                 "max_connections": cluster.size.max_connections,
                 "wal_log_hints": "on",
                 "wal_keep_size": "128MB",
+                "max_slot_wal_keep_size": MAX_SLOT_WAL,
                 "hot_standby": "on",
             },
         },

@@ -3,10 +3,13 @@ balancer, an etcd member or its primary.
 """
 
 import asyncio
+import signal
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
+from urllib.parse import urlsplit
 
+import psutil
 import pytest
 
 from chandlery.central_baseline import daemon
@@ -20,14 +23,16 @@ from chandlery.central_baseline.manifests.blueprint import (
     STATE,
     etcd_unit,
 )
-from chandlery.central_baseline.manifests.container import works
+from chandlery.central_baseline.manifests.container import update_cluster, works
 from chandlery.central_baseline.operations import rung_status
 from chandlery.central_baseline.servers.haproxy import Runtime
+from chandlery.central_baseline.servers.patroni import LEASE_S
 from chandlery.common.ports import LOOPBACK, free_ports
 from tests.central_baseline.client import Client, UpRung, client_of
 from tests.central_baseline.conftest import UP_TIMEOUT_S
 from tests.central_baseline.load import Shoppers, assert_books_match
 from tests.central_baseline.test_replicated import (
+    ask_node,
     primary,
     until_healthy,
     until_primary_is_not,
@@ -112,6 +117,65 @@ async def test_app_servers_are_added_while_a_balancer_is_down(client: Client) ->
     for folder in ("lb", "lb2"):
         rows = await Runtime(rung.layout.run / folder / "ha.sock").stats()
         assert "app3" in {row["svname"] for row in rows}
+
+
+async def test_setup_updates_the_settings_of_a_running_cluster(client: Client) -> None:
+    rung = client.rung
+
+    async def until_wal_limit_is(size: str) -> None:
+        async with asyncio.timeout(60):
+            while True:
+                if await ask_node(rung, "db1", "SHOW max_slot_wal_keep_size") == size:
+                    return
+                await asyncio.sleep(0.2)
+
+    await until_wal_limit_is("2GB")
+    ports = [*free_ports(1), urlsplit(rung.admin["agents"]["db2"]).port]
+    settings = {"postgresql": {"parameters": {"max_slot_wal_keep_size": "3GB"}}}
+    update_cluster([(LOOPBACK, port) for port in ports], rung.admin["token"], settings)
+    await until_wal_limit_is("3GB")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+async def test_a_stalled_lease_store_does_not_demote_the_primary(
+    client: Client, etcd: Etcd
+) -> None:
+    rung, started = client.rung, "SELECT pg_postmaster_start_time()"
+    node = await primary(rung)
+    before = await ask_node(rung, node, started)
+    accounts = await client.provision(2)
+    with ExitStack() as stack:
+        for member in etcd.values():
+            member.send_signal(signal.SIGSTOP)
+            stack.callback(member.send_signal, signal.SIGCONT)
+        await asyncio.sleep(1.5 * LEASE_S)
+        async with Shoppers(client, accounts) as shoppers:
+            await shoppers.until_acknowledged(10)
+    await until_healthy(client)
+    assert await primary(rung) == node
+    assert await ask_node(rung, node, started) == before
+    await assert_books_match(client, shoppers.history)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("hung", ["postmaster", "all processes"])
+async def test_a_hung_primary_under_a_live_patroni_is_replaced_and_rejoins(
+    client: Client, hung: str
+) -> None:
+    rung = client.rung
+    pid_file = rung.folder / await primary(rung) / "data/postmaster.pid"
+    postmaster = psutil.Process(int(pid_file.read_text().split()[0]))
+    async with Shoppers(client, await client.provision(1)) as shoppers:
+        await shoppers.until_acknowledged(10)
+        postmaster.suspend()
+        for child in postmaster.children() if hung == "all processes" else ():
+            child.suspend()
+        await asyncio.to_thread(postmaster.wait, 6 * LEASE_S)
+        await shoppers.until_acknowledged(10)
+    await until_healthy(client)
+    await assert_books_match(client, shoppers.history)
 
 
 async def test_a_standby_takes_over_through_etcd_with_one_member_down(

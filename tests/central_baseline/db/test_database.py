@@ -1,6 +1,7 @@
 """Tests of the errors raised when a database fails or times out."""
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator
 
 import asyncpg
@@ -13,7 +14,9 @@ from chandlery.central_baseline.db.database import (
     OutcomeUnknown,
     Overloaded,
     PremiseFailed,
+    connected,
 )
+from chandlery.central_baseline.dsn import Dsn
 from tests.central_baseline.client import Client, no_database
 from tests.central_baseline.web_shop import superuser_dsn
 
@@ -137,3 +140,43 @@ async def test_a_server_that_only_reads_is_not_taken_for_the_primary(
     primary = Database(dsn, 1, "test", is_primary=True)
     assert (await primary.read("SELECT 1 AS one"))[0]["one"] == 1
     await primary.close()
+
+
+def behind_silent_host(shop: Client, silent: socket.socket) -> Dsn:
+    """Return a DSN whose first host is silent, and whose second is the database."""
+    hosts = f"@127.0.0.1:{silent.getsockname()[1]},"
+    return Dsn.parse(shop.rung.admin["dsn"].replace("@", hosts)).replacing(
+        connect_timeout="2"
+    )
+
+
+@pytest.mark.slow
+async def test_prefer_standby_falls_back_to_a_primary_behind_a_silent_host(
+    shop: Client,
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        dsn = behind_silent_host(shop, silent)
+        async with connected(
+            dsn.replacing(target_session_attrs="prefer-standby")
+        ) as db:
+            assert await db.fetchval("SELECT 1") == 1
+
+
+@pytest.mark.slow
+async def test_a_pool_waits_for_a_silent_host_only_once(shop: Client) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        pool = Database(behind_silent_host(shop, silent).url, 2, "test")
+        await pool.read("SELECT 1")
+        async with pool.transaction():
+            await pool.read("SELECT 1")
+        await pool.close()
+        silent.setblocking(False)
+        silent.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            silent.accept()
+
+
+async def test_a_scan_may_take_longer_than_the_read_timeout(shop: Client) -> None:
+    replica = Database(shop.rung.admin["dsn"], 1, "test", patience_s=0.01)
+    assert len(await replica.scan("SELECT pg_sleep(0.2)")) == 1
+    await replica.close()

@@ -5,6 +5,7 @@ point.
 import base64
 import copy
 import re
+import subprocess
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -296,6 +297,49 @@ def test_databases_keep_their_disk_and_stay_apart(kubernetes_folder: Manifests) 
         if name.startswith(("db", "etcd")):
             apart = found["spec"]["template"]["spec"]["affinity"]["podAntiAffinity"]
             assert "requiredDuringSchedulingIgnoredDuringExecution" in apart
+
+
+def test_cluster_members_are_probed_through_patroni_and_never_restart_together(
+    kubernetes_folder: Manifests,
+) -> None:
+    for name, found in workloads(kubernetes_folder[1]).items():
+        strategy = found["spec"].get("updateStrategy", {}).get("type")
+        assert (strategy == "OnDelete") == name.startswith(("db", "etcd"))
+        if name.startswith("db"):
+            [patroni] = found["spec"]["template"]["spec"]["containers"]
+            assert patroni["readinessProbe"]["httpGet"]["path"] == "/readiness"
+            assert patroni["livenessProbe"]["httpGet"]["path"] == "/liveness"
+
+
+FAKE_KUBECTL = """#!/bin/sh
+case "$*" in
+    *" exec db1-0 "*) ;;
+    *" exec "*) exit 1 ;;
+    *updateRevision*) echo new ;;
+    *revision-hash*) if grep -q "$4" deleted; then echo new; else echo old; fi ;;
+    *" delete "*) echo "$4" >>deleted ;;
+    *condition=Ready*) ! grep -q "$5" unready ;;
+esac
+"""
+
+
+def test_an_upgrade_stops_at_an_unready_member_and_restarts_the_primary_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = write("replicated", "kubernetes", tmp_path / "manifests")
+    (tmp_path / "kubectl").write_text(FAKE_KUBECTL)
+    (tmp_path / "kubectl").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    (folder / "deleted").touch()
+
+    def upgrade(unready: str) -> tuple[int, list[str]]:
+        (folder / "unready").write_text(unready)
+        code = subprocess.run([folder / "upgrade.sh"], check=False).returncode
+        return code, (folder / "deleted").read_text().split()
+
+    assert upgrade("pod/db3-0") == (1, [])
+    assert upgrade("pod/db2-0") == (1, ["pod/db2-0"])
+    assert upgrade("") == (0, ["pod/db2-0", "pod/db3-0", "pod/db1-0"])
 
 
 def test_passwords_are_in_secrets_alone(kubernetes_folder: Manifests) -> None:

@@ -1,6 +1,7 @@
 """Tests that the real programs accept the configurations in the manifests."""
 
 import json
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,12 +12,15 @@ import pytest
 from chandlery.central_baseline.composition.databases import make_ready
 from chandlery.central_baseline.config import Passwords
 from chandlery.central_baseline.errors import StartError
+from chandlery.central_baseline.manifests.blueprint import Probe
 from chandlery.central_baseline.manifests.container import works
 from chandlery.central_baseline.manifests.image import link
 from chandlery.central_baseline.servers.binaries import (
     HAPROXY,
     NGINX,
+    POSTGRES,
     find,
+    find_beside,
     server_account,
 )
 from chandlery.common.ports import free_ports
@@ -123,6 +127,24 @@ async def test_a_database_initialises_itself_and_setup_makes_it_the_shop_s(
     dsn = f"postgresql://chandlery:a-superuser@127.0.0.1:{database}/postgres"
     assert await make_ready(dsn, PASSWORDS, patience_s=30) > 0
     assert await make_ready(dsn, PASSWORDS, patience_s=30) == 0
+
+
+async def test_the_readiness_probe_passes_only_if_postgres_responds(
+    database: int,
+) -> None:
+    def passes(port: int) -> bool:
+        program, *options = Probe("postgres", port).command
+        return run(find_beside(POSTGRES, Path(program).name), *options).returncode == 0
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        assert not passes(silent.getsockname()[1])
+    await until(lambda: works("tcp", "127.0.0.1", database) and passes(database))
+
+
+def test_regions_with_app_servers_are_preferred_for_the_primary(tmp_path: Path) -> None:
+    files = sorted(write("multi-region", "compose", tmp_path).glob("secrets/db?/*"))
+    tags = [json.loads(file.read_text())["tags"] for file in files]
+    assert [one["failover_priority"] for one in tags] == [2, 2, 1]
 
 
 async def test_setup_says_so_when_there_is_no_database() -> None:

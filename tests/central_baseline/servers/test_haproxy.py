@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import resource
 import socket
 import subprocess
 from collections.abc import AsyncIterator
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 from aiohttp import ClientSession
 
-from chandlery.central_baseline.addresses import EDGE_HEALTH
+from chandlery.central_baseline.addresses import EDGE_HEALTH, http_status
 from chandlery.central_baseline.errors import StartError
 from chandlery.central_baseline.servers import haproxy
 from chandlery.central_baseline.servers.binaries import HAPROXY, find
@@ -55,6 +56,35 @@ def test_the_way_to_the_primary_is_valid_however_patient(
     assert "server db1 127.0.0.1:9001 port 9002" in text
     assert f"default-server check inter {checks.every_ms}ms" in text
     assert f"timeout check {checks.patience_ms}ms" in text
+
+
+@pytest.mark.parametrize("open_files", [1024, 4096])
+@pytest.mark.parametrize("role", ["balancer", "proxy"])
+async def test_haproxy_serves_under_a_low_limit_of_open_files(
+    tmp_path: Path, role: str, open_files: int
+) -> None:
+    port, other = free_ports(2)
+    place = BalancerPlace("127.0.0.1", port, tmp_path, tmp_path / "log")
+    texts = {
+        "balancer": balancer_config(place, {}),
+        "proxy": proxy_config((other, port), []),
+    }
+    (file := tmp_path / "haproxy.cfg").write_text(texts[role])
+    limited = ("sh", "-c", f'ulimit -n {open_files} && exec "$@"', "sh")
+    process = await asyncio.create_subprocess_exec(
+        *limited, find(HAPROXY), "-db", "-f", file
+    )
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            while await http_status("127.0.0.1", port, EDGE_HEALTH) is None:
+                assert process.returncode is None
+                await asyncio.sleep(0.05)
+        # As root, HAProxy could have started by raising the limit.
+        assert resource.prlimit(process.pid, resource.RLIMIT_NOFILE)[1] <= open_files
+    finally:
+        with suppress(ProcessLookupError):
+            process.kill()
+        await process.wait()
 
 
 def check(text: str, folder: Path) -> None:
