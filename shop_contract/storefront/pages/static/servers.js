@@ -1,13 +1,15 @@
 // Hedged requests to interchangeable servers: a chain's nodes, or a shop's entrances. If one is
 // late, the next is asked too, and the first response wins. A silent server moves to the back of
 // the list, so it costs a short delay rather than a timeout.
+//
+// As in the benchmark's clients, a server counts as down until it responds again. Browsers
+// throttle the timers of hidden tabs, so servers are checked on demand, not in the background.
 
 import { NoAnswer } from "./errors.js";
 import { inTab } from "./kept.js";
 
 const LATE_MS = 300;
 const SILENCE_MS = 1_000; // A server that is silent for this long is reported as down.
-const REST_MS = 5_000; // How long it then counts as down.
 const SLOWER = 4; // A server is late only if it takes this many times the usual latency.
 const LONGEST_MS = 3_000; // The longest wait that SLOWER may cause.
 const FAR_MS = 50; // The first server loses its place if it is this much slower, and twice as slow.
@@ -17,7 +19,7 @@ const MOVED =
   "One of the shop's computers is out of order. This page now uses another one, so you can carry on.";
 
 export class Servers {
-  #resting = new Map(); // By URL: until when the server counts as down.
+  #down = new Set(); // The URLs of the servers that count as down.
   #first;
   #named; // The server that the page last reported as the current one.
   #reported = new Map(); // By server that the page reports as out of order: whether it has lied.
@@ -42,8 +44,7 @@ export class Servers {
 
   // The number of servers that do not count as down.
   get present() {
-    const now = Date.now();
-    return this.all.filter(({ url }) => !(this.#resting.get(url) > now)).length;
+    return this.all.filter(({ url }) => !this.#down.has(url)).length;
   }
 
   // `wait`, or longer if all servers or this computer are slow, since more requests would make that
@@ -64,6 +65,17 @@ export class Servers {
     return first;
   }
 
+  // The first server that passes the health check `check(server)`, for a request that must not be
+  // sent twice. If none passes, this is the preferred server.
+  async responding(check) {
+    if (this.all.length === 1) return this.all[0];
+    const checked = this.quickest((server) => this.watch(server, check(server)).then(() => server));
+    return checked.then(
+      ({ found }) => found,
+      () => this.all[0],
+    );
+  }
+
   // Records the latency of a request that went to all servers, and prefers the nearest.
   timed(server, took) {
     this.#took.set(server.url, took);
@@ -79,7 +91,7 @@ export class Servers {
   // Awaits a server's response, and reports the server as down while it is silent.
   async watch(server, answer, silence = SILENCE_MS) {
     const rest = () => {
-      this.#resting.set(server.url, Date.now() + REST_MS);
+      this.#down.add(server.url);
       this.demote(server);
     };
     const timer = setTimeout(rest, this.patience(silence));
@@ -97,6 +109,7 @@ export class Servers {
 
   // Withdraws the report about a server that was only slow, or that is back.
   #heardFrom(server) {
+    this.#down.delete(server.url);
     if (this.#reported.get(server) !== false) return;
     this.#reported.delete(server);
     if (!this.#reported.size) this.#moved("", "");

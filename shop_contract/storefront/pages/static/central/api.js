@@ -13,7 +13,7 @@ export const SESSION = "chandlery session token";
 export const TOKEN = "chandlery staff token";
 export const WRITTEN = "X-Written"; // The time of the last write, so that reads see it.
 const TIMEOUT_MS = 15_000;
-const LATE_MS = 1_000; // Before another entrance is tried too; most lead to the same servers.
+const COMMIT_MS = 1_000; // A write waits for its commit, so it is late only after this long.
 const NOTHING_DONE = ["overloaded", "database_unavailable"]; // 5xx errors that had no effect.
 
 export const tokenOf = () => inTab.get(TOKEN) ?? inBrowser.get(SESSION);
@@ -35,18 +35,19 @@ export class Api {
     return navigator.cookieEnabled && this.#entrances.all.length === 1;
   }
 
-  // Reads, and writes that carry a reference, may be sent to several entrances.
+  // Reads, and writes that carry a reference, may be sent to several entrances. Any other write
+  // is sent once, to an entrance that has just passed a health check.
   async ask(method, path, body = undefined) {
     const isRead = method === "GET";
-    const session = currentSession();
-    const { all } = this.#entrances;
     const isIdempotent = isRead || body?.reference || body?.orders;
+    const entrances = isIdempotent ? this.#entrances.all : [await this.#entrances.responding(check)];
+    const session = currentSession();
     const ask = (entrance) => {
       const answer = send(entrance.url + path, method, body);
       return this.#entrances.watch(entrance, answer, isRead ? undefined : TIMEOUT_MS);
     };
     const unknown = new OutcomeUnknown("the shop gave no certain answer");
-    const first = this.#entrances.quickest(ask, isIdempotent ? all : all.slice(0, 1), LATE_MS);
+    const first = this.#entrances.quickest(ask, entrances, isRead ? undefined : COMMIT_MS);
     const { found, failed, late } = await first.catch(() => {
       throw isRead ? new NoAnswer("the shop does not answer") : unknown;
     });
@@ -57,6 +58,9 @@ export class Api {
     throw isRead || !(failed.size + late.length) ? found : unknown;
   }
 }
+
+// Throws NoAnswer unless the entrance reaches an app server. Only /api is open to other origins.
+const check = (entrance) => send(`${entrance.url}/api/catalogue`, "GET");
 
 // Returns the response's JSON or a Refused; throws NoAnswer.
 async function send(url, method, body) {
