@@ -157,13 +157,14 @@ def _stock(audit: Audit) -> Check:
 def _agreement(audit: Audit) -> Check:
     """Check that all nodes or replicas report the same state."""
     name = "all copies agree"
-    if len(audit.witnesses) < 2:
+    all_report = all(witness.orders >= 0 for witness in audit.witnesses)
+    if all_report and len(audit.witnesses) < 2:
         return Check(name, None, "there is only one copy to ask")
     who: dict[Witness, list[str]] = {}
     for witness in audit.witnesses:
         who.setdefault(replace(witness, component=""), []).append(witness.component)
     told = [f"{', '.join(names)}: {_told(one)}" for one, names in who.items()]
-    return Check(name, len(who) == 1, "; ".join(told))
+    return Check(name, all_report and len(who) == 1, "; ".join(told))
 
 
 def _told(witness: Witness) -> str:

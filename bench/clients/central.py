@@ -6,9 +6,9 @@ stated in the topology's descriptor. Accounts are created before the load and st
 signed in, so no measured latency includes password hashing.
 
 In topologies with edge servers, customers belong to regions and find the nearest edge
-server through DNS. With two load balancers, customers fail over to the other address. A
-request that an overloaded shop rejects is resent after its `Retry-After` delay, as the
-chain's client does too.
+server through DNS. Customers fail over between edge servers or load balancers by the
+rule in `failover`. A request that an overloaded shop rejects is resent after its
+`Retry-After` delay, as the chain's client does too.
 
 A remote shop may already hold orders. Every trial therefore creates new accounts, and
 the final check of the stored orders ignores older orders.
@@ -27,10 +27,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from chandlery.bench.clients.failover import Failover
+from chandlery.bench.clients.failover import RECONNECT_TIMEOUT_S, Endpoints, Health
 from chandlery.bench.clients.http import HttpClient, Reply, RequestFailed
 from chandlery.bench.clients.interface import Answer, Design, Operation, Progress
-from chandlery.bench.clients.nodes import RETURNS_MAX
+from chandlery.bench.clients.nodes import RETURNS_MAX, STILL_S, CatchUp
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.folder import Audit, OrderFact, Outcome, Witness
@@ -44,7 +44,9 @@ RENEWED_AFTER_S = 6 * 3600.0
 RETRY_S = 60.0
 
 Ask = Callable[[dict[str, Any]], Awaitable[Any]]
-CATCH_UP_S = 20.0
+CATCH_UP_S = STILL_S
+ADMIN_TIMEOUT_S = 30.0
+"""Seconds before an admin request moves on to another app server, if one is left."""
 PAUSE_S = 0.5
 AUDIT_PAGE = 5_000
 # Seconds to wait for a cached catalogue to expire; the shop caches it for at most 2 s.
@@ -57,6 +59,10 @@ NOTHING_DONE = {"overloaded", "database_unavailable", "too_many_attempts"}
 # request may still have had an effect.
 GATEWAY_STATUSES = {502, 504}
 SHED = "overloaded"
+
+
+class StaleCatalogue(BenchError):
+    """The shop served an old catalogue, because it reaches no primary database."""
 
 
 class SignedIn:
@@ -181,10 +187,13 @@ class Names:
 
     async def _ask(self, region: int) -> _Known | None:
         source = self._sources[region]
-        answers = await resolve(self._name, self._servers, source, TIMEOUT_S)
-        if not answers:
-            return None
-        return _Known(answers[0].address, time.monotonic() + answers[0].ttl_s)
+        for server in list(self._servers):
+            if answers := await resolve(self._name, [server], source, TIMEOUT_S):
+                return _Known(answers[0].address, time.monotonic() + answers[0].ttl_s)
+            # Ask this server last from now on, or it would delay every lookup.
+            self._servers.remove(server)
+            self._servers.append(server)
+        return None
 
 
 def _host_port(text: str) -> tuple[str, int]:
@@ -196,42 +205,73 @@ AskCopies = Callable[[], Awaitable[Any]]
 
 
 async def read_copies(
-    ask: AskCopies, names: Sequence[str], catch_up_s: float = CATCH_UP_S
+    ask: AskCopies,
+    names: Sequence[str],
+    catch_up_s: float = CATCH_UP_S,
+    is_rejoining: Callable[[str], Awaitable[bool]] | None = None,
 ) -> tuple[Witness, ...]:
-    """Return the state of each database replica that is reachable and up to date.
+    """Return the state of every database replica. For a replica that is stale or
+    unreachable, the entry holds the reason instead.
 
     `ask` returns the body of /admin/copies, or None if the shop has no replicas.
-    Replicas can lag, especially after a restart. This function reads the primary's log
-    position once, and waits up to `catch_up_s` seconds for the replicas to reach that
-    position.
+    Replicas can lag, especially after a restart. This function waits for them to reach
+    the primary's WAL position, until they make no progress for `catch_up_s` seconds.
+    A replica that is being rewound or cloned reports no position, so it counts as
+    making progress while `is_rejoining(name)` is true.
     """
-    deadline_s = time.monotonic() + catch_up_s
+    wait = CatchUp(catch_up_s)
     wanted: int | None = None
-    while True:
-        told = await ask()
-        if told is None or not told["copies"]:
-            return ()
-        if wanted is None and told["primary"] is not None:
-            wanted = int(told["primary"]["position"])
-        found = [
-            _witness(name, copy)
-            for name, copy in zip(names, told["copies"], strict=False)
-            if copy is not None and wanted is not None
-            if int(copy["position"]) >= wanted
-        ]
+    while (body := await ask()) is not None and body["copies"]:
+        if body["primary"] is not None:
+            # A former primary may have reported WAL that no other node will ever have.
+            position = int(body["primary"]["position"])
+            wanted = position if wanted is None else min(wanted, position)
+        found = []
+        for number, copy in enumerate(body["copies"]):
+            name = names[number] if number < len(names) else f"replica {number + 1}"
+            found.append(_witness(name, copy, wanted))
+            if copy is not None and found[-1].orders < 0:
+                wait.note(number, int(copy["position"]))
+            elif copy is None and is_rejoining and await is_rejoining(name):
+                wait.extend()
         agree = len({(one.orders, one.digest) for one in found}) == 1
-        if agree and len(found) == len(told["copies"]):
-            return tuple(found)
-        if time.monotonic() >= deadline_s:
+        if (agree and found[0].orders >= 0) or wait.is_over:
             return tuple(found)
         await asyncio.sleep(PAUSE_S)
+    return ()
 
 
-def _witness(name: str, copy: dict[str, Any]) -> Witness:
+def _witness(name: str, copy: dict[str, Any] | None, wanted: int | None) -> Witness:
     """Return a replica's order count and digest, for comparison with other replicas.
     The log position is left out, because PostgreSQL's internal writes advance it too.
     """
-    return Witness(name, copy["orders"], "the end of the log", str(copy["digest"]))
+    if copy is None:
+        problem = "does not answer"
+    elif wanted is None:
+        problem = "has no primary to be compared with"
+    elif int(copy["position"]) < wanted:
+        problem = f"is behind, at WAL position {copy['position']} of {wanted}"
+    else:
+        return Witness(name, copy["orders"], "the end of the log", str(copy["digest"]))
+    return Witness(name, -1, problem, "")
+
+
+class Entrances(Endpoints):
+    """The public addresses of a shop. `http` sends their health checks."""
+
+    def __init__(self, descriptor: Descriptor, http: HttpClient) -> None:
+        super().__init__([endpoint.url for endpoint in descriptor.endpoints])
+        self.components = [endpoint.component for endpoint in descriptor.endpoints]
+        self._roles = {part.name: part.role for part in descriptor.components}
+        self._http = http
+
+    async def is_healthy(self, node: int) -> bool:
+        """Return whether an entrance can serve requests. A proxy responds by itself,
+        so that one silent app server does not fail the checks of every proxy.
+        """
+        is_proxy = self._roles.get(self.components[node]) in ("balancer", "edge")
+        url = self.urls[node] + ("/edge-health" if is_proxy else "/health")
+        return (await self._http.request("GET", url)).status < 500
 
 
 class CentralAdapter:
@@ -249,14 +289,12 @@ class CentralAdapter:
         urls = [endpoint.url for endpoint in descriptor.endpoints]
         self._admin = _read_admin(folder)
         self._http = HttpClient(urls, client, self._admin["headers"])
-        self._entrances = urls if asks_first else []
-        roles = {part.name: part.role for part in descriptor.components}
-        self._balancers = {
-            endpoint.component: endpoint.url
-            for endpoint in descriptor.endpoints
-            if roles.get(endpoint.component) == "balancer"
-        }
-        self._failover = Failover()
+        self._asks_first = asks_first
+        # Health checks have their own connections, so that they do not queue behind
+        # customers' requests.
+        self._checks = HttpClient(urls, client, self._admin["headers"])
+        self._entrances = Entrances(descriptor, self._checks)
+        self._health = Health(self._entrances)
         self._shoppers = SignedIn(self._provision)
         self._customers: dict[str, int] = {}
         self._designs: list[Design] = []
@@ -276,6 +314,8 @@ class CentralAdapter:
         `audit` can exclude them.
         """
         await self._http.open()
+        await self._checks.open()
+        self._health.open()
         async for page in self._orders_after(0):
             self._orders_before = int(page[-1]["id"])
         ledger = _body(await self._as_admin("GET", "/admin/ledger"))
@@ -284,11 +324,13 @@ class CentralAdapter:
     async def close(self) -> None:
         """Close connections."""
         await self._shoppers.close()
+        await self._health.close()
+        await self._checks.close()
         await self._http.close()
 
     async def catalogue(self) -> Sequence[Design]:
         """Return the designs on sale, and record the initial stock for `audit`."""
-        body = await self._settled_catalogue()
+        body = await self._first_catalogue()
         self._designs = sorted(
             (
                 Design(**sku["design"], price=int(sku["price"]))
@@ -339,32 +381,31 @@ class CentralAdapter:
         return _refused(reply, is_write)
 
     async def _request(self, operation: Operation) -> Reply:
-        if len(self._balancers) > 1:
-            urls = await self._balancers_for(operation.session.customer)
-            return await self._failover.request(
-                urls, partial(self._request_at, operation)
-            )
-        at = ""
-        # Use the nearest endpoint first, and the next one after a failure.
-        if self._entrances:
-            at = self._entrances[(operation.attempt - 1) % len(self._entrances)]
-        elif self._names is not None:
-            at = await self._names.base_url(operation.session.customer) or ""
-        return await self._request_at(operation, at)
+        home = await self._home(operation.session.customer)
+        send = partial(self._request_through, operation)
+        return await self._entrances.attempt(home, operation.attempt, send)
 
-    async def _balancers_for(self, customer: int) -> list[str]:
-        """Return the load balancers' URLs in the order that a customer tries them."""
-        names = list(self._balancers)
-        # If the run spans several geographic sites, start with the nearest load
-        # balancer, which is listed first. Otherwise spread the customers evenly over
-        # the load balancers.
-        first = names[0 if self._entrances else customer % len(names)]
-        if self._names is not None:
-            hosts: dict[str, str] = self._admin["dns"]["balancers"]
-            address = await self._names.address(list(hosts).index(first))
-            first = next((name for name in hosts if hosts[name] == address), first)
-        names.sort(key=lambda name: name != first)
-        return [self._balancers[name] for name in names]
+    async def _home(self, customer: int) -> int:
+        """Return the index of the entrance that a customer prefers."""
+        urls, components = self._entrances.urls, self._entrances.components
+        # If the run spans several geographic sites, the nearest entrance is listed
+        # first. Otherwise the customers are spread evenly, unless DNS directs them.
+        home = 0 if self._asks_first else customer % len(urls)
+        if self._names is None:
+            return home
+        hosts: dict[str, str] = self._admin["dns"].get("balancers") or {}
+        if len(hosts) > 1:
+            address = await self._names.address(list(hosts).index(components[home]))
+            addresses = [hosts[name] for name in components]
+            return addresses.index(address) if address in addresses else home
+        url = None if self._asks_first else await self._names.base_url(customer)
+        return urls.index(url) if url in urls else home
+
+    async def _request_through(self, operation: Operation, entrance: int) -> Reply:
+        reply = await self._request_at(operation, self._entrances.urls[entrance])
+        if reply.status < 500:
+            self._entrances.heard(entrance)
+        return reply
 
     async def _request_at(self, operation: Operation, at: str) -> Reply:
         if operation.step.operation == "browse":
@@ -430,7 +471,9 @@ class CentralAdapter:
         # Wait for the replicas to agree before reading anything else. A primary that
         # resumes after a failover serves its old data until it steps down, and the
         # orders that it lacks would count as lost.
-        witnesses = await read_copies(self._copies, self._databases)
+        witnesses = await read_copies(
+            self._copies, self._databases, is_rejoining=self._is_rejoining
+        )
         escrow = await self._escrow()
         orders = [
             self._fact(order)
@@ -455,6 +498,29 @@ class CentralAdapter:
         reply = await self._as_admin("GET", "/admin/copies")
         return None if reply.status == 404 else _body(reply)
 
+    async def _is_rejoining(self, database: str) -> bool:
+        """Return whether a node's Patroni responds while its PostgreSQL is not up."""
+        if (agent := self._admin["agents"].get(database)) is None:
+            return False
+        try:
+            async with asyncio.timeout(RECONNECT_TIMEOUT_S):
+                return (
+                    await self._checks.request("GET", f"{agent}/health")
+                ).status == 503
+        except (RequestFailed, TimeoutError):
+            return False
+
+    async def _first_catalogue(self) -> Any:
+        """Return the current catalogue. After a switchover, this waits until the app
+        server has found the new primary.
+        """
+        wait = CatchUp(CATCH_UP_S)
+        while not wait.is_over:
+            with suppress(StaleCatalogue):
+                return await self._settled_catalogue()
+            await asyncio.sleep(PAUSE_S)
+        return await self._settled_catalogue()
+
     async def _settled_catalogue(self) -> Any:
         """Return the current catalogue, never a stale copy from a standby or a cache.
 
@@ -464,9 +530,14 @@ class CentralAdapter:
         if self._is_cached:
             await asyncio.sleep(CATALOGUE_AGE_S)
         just_now = {"X-Written": str(int(time.time() * 1000))}
-        reply = await self._http.request("GET", "/api/catalogue", headers=just_now)
+        urls = [f"{url}/api/catalogue" for url in self._entrances.urls]
+        reply = await self._entrances.attempt(
+            0, 1, lambda at: self._http.request("GET", urls[at], headers=just_now)
+        )
         if "age" in map(str.lower, reply.headers):
-            raise BenchError("the shop reports a stale stock: no primary answers yet")
+            raise StaleCatalogue(
+                "the shop reports a stale stock: no primary answers yet"
+            )
         return _body(reply)
 
     async def _orders_after(self, number: int) -> AsyncIterator[list[dict[str, Any]]]:
@@ -496,12 +567,17 @@ class CentralAdapter:
     async def _as_admin(self, method: str, path: str, body: object = None) -> Reply:
         """Send an admin request to the first private address that responds."""
         headers = {"Authorization": f"Bearer {self._admin['token']}"}
-        broken: RequestFailed | None = None
-        for url in self._admin["urls"]:
+        urls, broken = list(self._admin["urls"]), ""
+        for url in urls:
             try:
-                return await self._http.request(method, url + path, body, headers)
-            except RequestFailed as problem:
-                broken = problem
+                async with asyncio.timeout(
+                    None if url == urls[-1] else ADMIN_TIMEOUT_S
+                ):
+                    return await self._http.request(method, url + path, body, headers)
+            except (RequestFailed, TimeoutError) as problem:
+                broken = str(problem)
+                self._admin["urls"].remove(url)
+                self._admin["urls"].append(url)
         raise BenchError(
             f"no private address of the shop answers: {broken}. The addresses are the "
             "'urls' in admin.json; for manifests, see `central manifests --host`"
@@ -561,6 +637,7 @@ def _read_admin(folder: Path) -> dict[str, Any]:
             "token": str(data["token"]),
             "urls": list(data["urls"]),
             "dns": data.get("dns"),
+            "agents": data.get("agents") or {},
             "headers": {ACCESS_HEADER: str(key)} if key else {},
         }
     except Unreadable as error:

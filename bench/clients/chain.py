@@ -15,6 +15,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,12 +34,12 @@ from chandlery.bench.clients.contract import (
     Wallets,
     order_in,
 )
+from chandlery.bench.clients.failover import Health
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.interface import Answer, Design, Operation, Progress
 from chandlery.bench.clients.nodes import (
     BATCH_MAX,
     FinalTransaction,
-    Health,
     Nodes,
     RpcRefusal,
     Watcher,
@@ -246,15 +247,10 @@ class ChainAdapter:
     async def perform(self, operation: Operation) -> Answer:
         """Make one attempt at an operation."""
         is_write = operation.step.operation in WRITES
-        # Send each retry to the next node, because the previous node may have caused
-        # the failure.
-        own = 0 if self._asks_first else operation.session.customer
-        home = own + operation.attempt - 1
-        node = self._nodes.choose(home)
+        home = 0 if self._asks_first else operation.session.customer
+        send = partial(self._transact if is_write else self._read, operation)
         try:
-            if not is_write:
-                return await self._read(operation, node)
-            answer = await self._transact(operation, node)
+            answer = await self._nodes.attempt(home, operation.attempt, send)
         except RequestFailed as broken:
             answer = broken.answer(is_write)
         except RpcRefusal as refusal:

@@ -10,6 +10,7 @@ Trials store samples of all counters, and `analysis.cost.used` computes the reso
 between two samples.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict
 from pathlib import Path
@@ -27,6 +28,8 @@ from chandlery.common.processes import control
 from chandlery.common.processes.control import ComponentState, component_state
 
 __all__ = ["ComponentState", "Control", "ControlError"]
+FINISH_S = 0.1
+"""Seconds that other nodes get to respond once the primary is found."""
 
 
 class ControlError(BenchError):
@@ -72,14 +75,33 @@ def primary_locator(folder: Path) -> Locate | None:
 async def _primary(agents: dict[str, str]) -> str | None:
     timeout = aiohttp.ClientTimeout(total=ASK_TIMEOUT_S)
     async with aiohttp.ClientSession(timeout=timeout) as session:
-        for name, url in agents.items():
-            try:
-                async with session.get(f"{url}/primary") as answer:
-                    if answer.status == 200:
-                        return name
-            except (aiohttp.ClientError, TimeoutError):
-                continue
+        # Ask all nodes concurrently, so that a silent one does not delay the result.
+        checks = [
+            asyncio.create_task(_if_primary(session, *one)) for one in agents.items()
+        ]
+        try:
+            for check in asyncio.as_completed(checks):
+                if (name := await check) is not None:
+                    return name
+        finally:
+            # Patroni logs a traceback for a request that is cut off, so let the nodes
+            # that are up finish.
+            await asyncio.wait(checks, timeout=FINISH_S)
+            for task in checks:
+                task.cancel()
+            await asyncio.gather(*checks, return_exceptions=True)
     return None
+
+
+async def _if_primary(
+    session: aiohttp.ClientSession, name: str, url: str
+) -> str | None:
+    """Return `name` if the Patroni at `url` runs the primary."""
+    try:
+        async with session.get(f"{url}/primary") as answer:
+            return name if answer.status == 200 else None
+    except (aiohttp.ClientError, TimeoutError):
+        return None
 
 
 async def sample(

@@ -1,7 +1,6 @@
 """A JSON-RPC client with failover over a chain's nodes, and a watcher for finality.
 
-Callers name a preferred node (`home`), which spreads customers over the nearby nodes. A
-node that refuses connections is skipped until a health check succeeds.
+The module `failover` decides which node gets a customer's request.
 
 The watcher subscribes to new blocks at every node over WebSocket. It uses the first
 announcement of each block, and reads the transactions' outcomes from the block's
@@ -31,11 +30,11 @@ from typing import Any
 import aiohttp
 import orjson
 
+from chandlery.bench.clients.failover import Endpoints
 from chandlery.bench.clients.http import HttpClient, Reply, RequestFailed
 from chandlery.bench.clients.limits import Hits, NodeLimits
 from chandlery.bench.declared import NO_LIMITS, Limits
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.descriptor import CHECKED_EVERY_S
 from chandlery.bench.workload.scenario import CLIENTS
 from chandlery.common.rpc_limits import (
     BATCH,
@@ -52,17 +51,6 @@ from chandlery.common.showing import shown_text
 SEND = "eth_sendRawTransaction"
 BATCH_MAX = 40
 RETURNS_MAX = 10
-AGAIN_S = 0.2
-ANSWER_TIMEOUT_S = 0.5
-MISSES = 2
-FAR_RTT_MARGIN_S = 0.02
-"""A node counts as far away if its round-trip time is more than this many seconds above
-the nearest node's.
-"""
-TRIPS = 3
-"""Number of round trips measured before a node can count as far away. A single
-measurement could be slow by chance.
-"""
 ANSWER_S = 10.0
 POLL_S = 0.2
 STILL_S = 30.0  # how long to wait for a lagging node that makes no progress
@@ -100,7 +88,7 @@ class Batch(list[tuple[str, tuple[Any, ...]]]):
         ]
 
 
-class Nodes:
+class Nodes(Endpoints):
     """The nodes of a chain, by URL."""
 
     def __init__(
@@ -109,7 +97,7 @@ class Nodes:
         client: str = CLIENTS[0],
         limits: Limits | None = None,
     ) -> None:
-        self.urls = list(urls)
+        super().__init__(urls)
         self.limits = limits or NO_LIMITS
         self._limits = [NodeLimits(self.limits) for _ in self.urls]
         self.hits = Hits()
@@ -118,10 +106,6 @@ class Nodes:
         """The monotonic time at which each node last reported its rate limit."""
         self._client = client
         self._http = HttpClient(list(urls), client)
-        self._out = [False] * len(self.urls)
-        self._trips_s: list[list[float]] = [[] for _ in self.urls]
-        """The shortest round-trip times of each node."""
-        self._heard_s = [float("-inf")] * len(self.urls)
         self._asked: Sequence[int] = range(len(self.urls))
 
     def only(self, numbers: Sequence[int]) -> "Nodes":
@@ -168,52 +152,13 @@ class Nodes:
         """Close the connection pool."""
         await self._http.close()
 
-    def choose(self, home: int) -> int:
-        """Return the index of the node to use. This is the preferred node `home`,
-        unless that node is down or far away.
-        """
-        count = len(self.urls)
-        for offset in range(count):
-            node = (home + offset) % count
-            if not self._out[node] and not self.farther_s(node):
-                return node
-        return home % count
-
-    def farther_s(self, node: int) -> float:
-        """Return how many seconds longer the node's round-trip time is than the nearest
-        healthy node's. Return 0 if the difference is at most FAR_RTT_MARGIN_S.
-        """
-        if not self._trips_s[node] or self._trips_s[node][-1] <= FAR_RTT_MARGIN_S:
-            return 0.0
-        known_s = [t[-1] if len(t) == TRIPS else 0.0 for t in self._trips_s]
-        up_s = [s for s, is_out in zip(known_s, self._out, strict=True) if not is_out]
-        more_s = known_s[node] - min(filter(None, up_s), default=0.0)
-        return more_s if more_s > FAR_RTT_MARGIN_S else 0.0
-
-    def note_trip(self, node: int, took_s: float) -> None:
-        """Record a round-trip time of a node."""
-        self._trips_s[node] = sorted([*self._trips_s[node], took_s])[:TRIPS]
-
-    def leave_out(self, node: int) -> None:
-        """Mark a node as down, so that `choose` avoids it while another node is up."""
-        self._out[node] = True
-        self._heard_s[node] = float("-inf")
-
-    def put_back(self, node: int) -> None:
-        """Mark a node as up."""
-        self._out[node] = False
-
-    def heard(self, node: int) -> None:
-        """Record that a node just sent a message, which postpones its health check."""
-        self._heard_s[node] = time.monotonic()
-
-    def asked_in_s(self, node: int) -> float:
-        """Return the seconds until a node's next health check. Return 0 while more
-        checks are needed to measure the node's round-trip time.
-        """
-        if len(self._trips_s[node]) < TRIPS:
-            return 0.0
-        return self._heard_s[node] + CHECKED_EVERY_S - time.monotonic()
+    async def is_healthy(self, node: int) -> bool:
+        """Return whether a node reports its height."""
+        try:
+            await self.call(node, "eth_blockNumber")
+        except RpcRefusal:
+            return False
+        return True
 
     async def call(self, node: int, method: str, *params: Any) -> Any:
         """Call a method on one node. Raises RequestFailed or RpcRefusal."""
@@ -305,12 +250,7 @@ class Nodes:
         for attempt in range(1, RETURNS_MAX + 1):
             if limits.pace is not None and await limits.wait_for_turn(len(calls)):
                 self.hits.add(RATE, f"{self.limits.calls_per_s} calls/s, as declared")
-            try:
-                reply = await request("POST", self.urls[node], body)
-            except RequestFailed as broken:
-                if not broken.sent:
-                    self.leave_out(node)
-                raise
+            reply = await request("POST", self.urls[node], body)
             self.heard(node)
             if reply.status == HTTPStatus.OK and reply.body is not None:
                 return reply.body
@@ -391,58 +331,6 @@ def _is_log_range(request: dict[str, Any]) -> bool:
     return bool(query.get("fromBlock") != query.get("toBlock"))
 
 
-class Health:
-    """A background health checker that marks nodes as up or down in `Nodes`.
-
-    It uses the same timing as the health checks of the centralized shop's load
-    balancer. A node is checked after CHECKED_EVERY_S seconds of silence, and sooner
-    after a failed check. It is marked down after MISSES failed checks, or immediately
-    when it refuses a customer's connection. One successful check marks it up again.
-
-    Without these checks, customers would keep trying failed nodes. That would inflate
-    the recovery time measured for the chain.
-    """
-
-    def __init__(self, nodes: Nodes) -> None:
-        self._nodes = nodes
-        self._tasks: list[asyncio.Task[None]] = []
-
-    def open(self) -> None:
-        """Start the health checks, unless there is only one node to choose from."""
-        count = len(self._nodes.urls)
-        if count > 1:
-            self._tasks = [asyncio.create_task(self._watch(n)) for n in range(count)]
-
-    async def close(self) -> None:
-        """Stop checking."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    async def _watch(self, node: int) -> None:
-        misses = 0
-        while True:
-            if misses == 0 and (wait_s := self._nodes.asked_in_s(node)) > 0:
-                await asyncio.sleep(wait_s)
-                continue
-            misses = 0 if await self._answers(node) else misses + 1
-            if misses == 0:
-                self._nodes.put_back(node)
-            elif misses >= MISSES:
-                self._nodes.leave_out(node)
-            await asyncio.sleep(AGAIN_S if misses else CHECKED_EVERY_S)
-
-    async def _answers(self, node: int) -> bool:
-        """Return whether the node reports its height within the timeout."""
-        began_s = time.monotonic()
-        with suppress(RequestFailed, RpcRefusal, TimeoutError):
-            async with asyncio.timeout(ANSWER_TIMEOUT_S):
-                await self._nodes.call(node, "eth_blockNumber")
-                self._nodes.note_trip(node, time.monotonic() - began_s)
-                return True
-        return False
-
-
 async def newest_height(nodes: Nodes, seen: int = 0) -> int:
     """Return the highest block number that any node reports, and at least `seen`.
 
@@ -459,27 +347,50 @@ async def newest_height(nodes: Nodes, seen: int = 0) -> int:
     return max(seen, *heights)
 
 
+class CatchUp:
+    """Limits the wait for lagging nodes or database replicas. The wait ends after
+    `still_s` seconds without progress, or after CATCH_UP_S_MAX seconds in all.
+    """
+
+    def __init__(self, still_s: float) -> None:
+        self._still_s = still_s
+        self._began_s = self._moved_s = time.monotonic()
+        self._positions: dict[int, int] = {}
+
+    def note(self, replica: int, position: int) -> None:
+        """Record the block height or WAL position of a lagging replica."""
+        if position > self._positions.get(replica, -1):
+            self._positions[replica] = position
+            self.extend()
+
+    def extend(self) -> None:
+        """Record that a replica has made progress."""
+        self._moved_s = time.monotonic()
+
+    @property
+    def is_over(self) -> bool:
+        """True once the caller must stop waiting."""
+        end_s = min(self._moved_s + self._still_s, self._began_s + CATCH_UP_S_MAX)
+        return time.monotonic() >= end_s
+
+
 async def behind(nodes: Nodes, node: int, height: int) -> str | None:
     """Wait for a node to reach a block height. Return None on success. Otherwise return
     a phrase for an error message, such as "is behind, at block 3 of 5".
     """
-    best, problem = -1, ""
-    began_s = moved_s = time.monotonic()
+    wait = CatchUp(STILL_S)
     while True:
         found = await _height(nodes, node)
-        now_s = time.monotonic()
-        if isinstance(found, str):
-            problem = found
-        elif found >= height:
-            return None
-        elif found > best:
-            best, moved_s, problem = found, now_s, ""
-        if now_s - moved_s >= STILL_S or now_s - began_s >= CATCH_UP_S_MAX:
+        if isinstance(found, int):
+            if found >= height:
+                return None
+            wait.note(node, found)
+        if wait.is_over:
             break
         await asyncio.sleep(POLL_S)
-    if problem:
-        return f"does not answer: {problem}"
-    return f"is behind, at block {best} of {height}"
+    if isinstance(found, str):
+        return f"does not answer: {found}"
+    return f"is behind, at block {found} of {height}"
 
 
 async def all_reach(nodes: Nodes, height: int) -> None:

@@ -107,6 +107,12 @@ def test_copies_that_disagree_are_found() -> None:
     assert mentions(lagging, "n3", behind.position)
 
 
+def test_replicas_that_are_all_unreachable_do_not_agree() -> None:
+    silent = tuple(Witness(name, -1, "does not answer", "") for name in ("db1", "db2"))
+    assert failed(witnesses=silent) == ["all copies agree"]
+    assert failed(witnesses=silent[:1]) == ["all copies agree"]
+
+
 def test_what_cannot_be_checked_is_neither_passed_nor_failed() -> None:
     _, checks = run_checks([placed("a")], audit(held=None, stock_taken=None))
     assert [c.name for c in checks if c.passed is None] == [

@@ -19,6 +19,7 @@ from chandlery.bench.clients.central import (
     read_copies,
 )
 from chandlery.bench.clients.http import Reply, RequestFailed
+from chandlery.bench.clients.nodes import Nodes
 from chandlery.bench.errors import BenchError
 
 
@@ -53,7 +54,7 @@ def test_a_refused_purchase(answer: Reply, outcome: str, again: bool) -> None:
 async def test_an_old_stock_is_no_evidence() -> None:
     """While the primary is down, the shop serves stale stock and reports its age."""
     shop = object.__new__(CentralAdapter)
-    shop._is_cached = False
+    shop._is_cached, shop._entrances = False, Nodes(["http://shop"])
     shelf = {"skus": []}
     for headers, is_old in (({}, False), ({"Age": "7"}, True), ({"age": "7"}, True)):
         http = AsyncMock(**{"request.return_value": Reply(200, shelf, headers)})
@@ -68,6 +69,7 @@ async def test_an_old_stock_is_no_evidence() -> None:
 async def test_an_audit_during_which_an_order_commits_is_refused() -> None:
     shop = object.__new__(CentralAdapter)
     shop._orders_before, shop._is_cached = 0, False
+    shop._entrances = Nodes(["http://shop"])
     shop._copies, shop._databases = AsyncMock(return_value=None), ()
     shop._http = AsyncMock(**{"request.return_value": Reply(200, {"skus": []}, {})})
     bodies = [{"escrow": "5"}, {"orders": [], "next_after": None}, {"escrow": "7"}]
@@ -162,9 +164,29 @@ async def test_one_that_holds_something_else_is_told() -> None:
     assert (await told(shop, 0.0))["db3"] == (4, "6")
 
 
-async def test_one_that_stays_silent_or_behind_is_no_witness() -> None:
-    shop = Shop([copy(100), copy(90, 4, "6"), None])
-    assert [*await told(shop, 0.0)] == ["db1"]
+async def test_stale_and_unreachable_replicas_are_named_with_the_reason() -> None:
+    shop = Shop([copy(100), copy(90, 4, "6"), None, None])
+    found = await read_copies(shop, NAMES, 0.0)
+    assert [one.component for one in found] == [*NAMES, "replica 4"]
+    assert [one.orders for one in found] == [5, -1, -1, -1]
+    assert "behind" in found[1].position
+    assert "does not answer" in found[2].position
+
+
+async def test_a_rejoining_replica_is_awaited_beyond_the_limit_without_progress() -> (
+    None
+):
+    shop = Shop(*[[copy(100), None]] * 4, [copy(100), copy(100)])
+    found = await read_copies(shop, NAMES, 1.0, AsyncMock(return_value=True))
+    assert [one.orders for one in found] == [5, 5]
+
+
+async def test_the_diverged_wal_of_a_former_primary_makes_no_replica_stale() -> None:
+    bodies = [
+        {"primary": copy(at), "copies": [copy(at), copy(100)]} for at in (900, 100)
+    ]
+    found = await read_copies(AsyncMock(side_effect=bodies), NAMES)
+    assert [one.orders for one in found] == [5, 5]
 
 
 async def test_a_shop_with_one_database_has_no_copies() -> None:
@@ -251,6 +273,20 @@ async def test_what_is_no_answer_is_as_good_as_none() -> None:
     server.datagram_received = lambda data, addr: server.transport.sendto(b"?", addr)  # type: ignore[method-assign]
     assert await names.base_url(0) is None
     server.transport.close()
+
+
+async def test_a_silent_name_server_delays_only_the_first_lookup() -> None:
+    servers = [(await serve(ttl_s=0))[0] for _ in range(2)]
+    servers[0].is_silent = True
+    ports = [server.transport.get_extra_info("sockname")[1] for server in servers]
+    addresses = [f"127.0.0.1:{port}" for port in ports]
+    names = Names(
+        {"name": "shop.test", "name_servers": addresses, "networks": NETWORKS}, 80
+    )
+    assert [await names.address(0) for _ in range(3)] == ["127.0.1.1"] * 3
+    assert [server.asked.total() for server in servers] == [1, 3]
+    for server in servers:
+        server.transport.close()
 
 
 async def test_without_name_servers_the_last_answer_is_used(

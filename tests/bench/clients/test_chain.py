@@ -37,9 +37,6 @@ class Node:
     def __init__(self) -> None:
         self.requests: list[list[Any]] = []
 
-    def choose(self, home: int) -> int:
-        return home
-
     async def batch(self, _: int, calls: list[Any]) -> list[str]:
         self.requests.append(list(calls))
         return ["0x"] * len(calls)
@@ -49,7 +46,7 @@ async def test_browsing_reads_names_and_every_shelf_in_one_request() -> None:
     shop, node = Shop("0x" + "11" * 20), Node()
     shop.take_shelves([SHELF] * 5, scents=2)
     adapter = ChainAdapter(["http://127.0.0.1:1"], ["node1"], shop, [], "aiohttp")
-    adapter._nodes = cast("Any", node)
+    adapter._nodes.batch = node.batch
     step = Step("browse", 0.0, 0, 1, "")
     session = Session(0, 0.0, 0, "window shopper", (step,))
     answer = await adapter.perform(Operation(session, 0, step, None))

@@ -1,55 +1,105 @@
-"""Tests that clients fail over between two load balancers as browsers do."""
+"""Tests of the failover rule, each with the endpoints of both backends."""
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
-from chandlery.bench.clients import failover
-from chandlery.bench.clients.failover import Failover
-from chandlery.bench.clients.http import Reply, RequestFailed
-
-URLS = ("first", "second")
-
-
-class Balancers:
-    """Two fake balancer addresses, of which the first fails with `error`."""
-
-    def __init__(self, error: BaseException) -> None:
-        self.error: BaseException | None = error
-        self.asked: list[str] = []
-
-    async def send(self, url: str) -> Reply:
-        self.asked.append(url)
-        if url == "first" and self.error is not None:
-            raise self.error
-        return Reply(200, None, {})
+from chandlery.bench.clients.central import Entrances
+from chandlery.bench.clients.failover import Endpoints, Health
+from chandlery.bench.clients.http import HttpClient, RequestFailed
+from chandlery.bench.clients.nodes import Nodes
+from tests.central_baseline.waiting import until
 
 
-@pytest.fixture(autouse=True)
-def long_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "AVOID_S", 3600.0)
+class Server:
+    """A server that responds with `status`, or stays silent if that is None."""
+
+    def __init__(self) -> None:
+        self.status: int | None = 200
+        self.requests = 0
+
+    async def handle(self, _: web.BaseRequest) -> web.Response:
+        self.requests += 1
+        await until(lambda: self.status is not None)
+        body = {"id": 0, "result": "0x1"} if self.status == 200 else {}
+        return web.json_response(body, status=self.status)
 
 
-async def test_a_refused_connection_moves_the_request_and_is_avoided_for_a_while(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.fixture
+def servers() -> list[Server]:
+    return [Server(), Server()]
+
+
+@pytest.fixture(params=["central", "chain"])
+async def endpoints(
+    request: pytest.FixtureRequest, servers: list[Server]
+) -> AsyncIterator[Endpoints]:
+    async with AsyncExitStack() as stack:
+        running = [
+            await stack.enter_async_context(RawTestServer(s.handle)) for s in servers
+        ]
+        urls = [f"http://127.0.0.1:{one.port}" for one in running]
+        client = Nodes(urls) if request.param == "chain" else HttpClient(urls)
+        await client.open()
+        stack.push_async_callback(client.close)
+        listed = [SimpleNamespace(url=url, component=url) for url in urls]
+        descriptor = SimpleNamespace(endpoints=listed, components=[])
+        yield client if isinstance(client, Nodes) else Entrances(descriptor, client)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [None, 503])
+async def test_a_failed_server_gets_no_customer_until_a_health_check_passes(
+    endpoints: Endpoints, servers: list[Server], status: int | None
 ) -> None:
-    client, shop = Failover(), Balancers(RequestFailed(OSError(), sent=False))
-    for _ in range(2):
-        assert (await client.request(URLS, shop.send)).status == 200
-    monkeypatch.setattr(failover, "AVOID_S", 0.0)
-    shop.error = None
-    await client.request(URLS, shop.send)
-    assert shop.asked == ["first", "second", "second", "first"]
+    servers[0].status = status
+    health = Health(endpoints)
+    health.open()
+    try:
+        await until(lambda: servers[0].requests >= 3)
+        assert {endpoints.choose(0, attempt) for attempt in (1, 2, 3)} == {1}
+        servers[0].status = 200
+        await until(lambda: endpoints.choose(1, attempt=2) == 0)
+    finally:
+        await health.close()
+
+
+async def tried(endpoints: Endpoints, attempt: int, error: BaseException) -> list[int]:
+    """Return the servers that one attempt tries if each fails with `error`."""
+    asked = []
+
+    async def send(server: int) -> None:
+        asked.append(server)
+        raise error
+
+    with pytest.raises(type(error)):
+        await endpoints.attempt(0, attempt, send)
+    return asked
+
+
+async def test_a_refused_connection_moves_the_request_immediately(
+    endpoints: Endpoints,
+) -> None:
+    assert await tried(endpoints, 1, RequestFailed(OSError(), sent=False)) == [0, 1]
 
 
 @pytest.mark.parametrize(
     "error", [RequestFailed(OSError(), sent=True), asyncio.CancelledError()]
 )
 async def test_a_request_that_may_have_arrived_moves_only_with_the_retry(
-    error: BaseException,
+    endpoints: Endpoints, error: BaseException
 ) -> None:
-    client, shop = Failover(), Balancers(error)
-    with pytest.raises(type(error)):
-        await client.request(URLS, shop.send)
-    await client.request(URLS, shop.send)
-    assert shop.asked == ["first", "second"]
+    assert [await tried(endpoints, attempt, error) for attempt in (1, 2)] == [[0], [1]]
+
+
+async def test_a_far_server_gets_retries_but_no_first_attempts(
+    endpoints: Endpoints,
+) -> None:
+    for server, took_s in [(0, 0.002), (1, 0.2)] * 3:
+        endpoints.note_trip(server, took_s)
+    assert (endpoints.choose(1), endpoints.choose(0, attempt=2)) == (0, 1)

@@ -11,10 +11,10 @@ import pytest
 from aiohttp import web
 
 from chandlery.bench.clients import nodes as rpc
+from chandlery.bench.clients.failover import Health
 from chandlery.bench.clients.http import Reply
 from chandlery.bench.clients.nodes import (
     RETURNS_MAX,
-    Health,
     Nodes,
     RpcRefusal,
     Watcher,
