@@ -42,7 +42,8 @@ Only polls at which this node has caught up with a quorum are counted.
 LOOK_S = 1.0
 WHY_SILENT = (
     "its safety log was lost: it resumes signing automatically once the other "
-    f"validators have made {BLOCKS_WITHOUT_US} blocks without it"
+    f"validators have made {BLOCKS_WITHOUT_US} blocks without it; if they cannot, "
+    "see `chandlery recover --help`"
 )
 
 

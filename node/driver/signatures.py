@@ -474,6 +474,8 @@ EXIT_DELAY_INTERVALS = 2
 The node exits when too many validators, including itself, have lost their logs of
 signed messages. The delay gives the node time to report its own loss to the others.
 """
+STALLED_ROUNDS = 4
+"""The chain counts as stalled once a block is overdue by this many round timeouts."""
 
 
 class TooManyLost(RefusedForSafety):
@@ -493,6 +495,9 @@ class LostLogs:
     unsafe too, because nobody knows what was signed before. The affected nodes then
     exit with code 3, and each needs `chandlery recover` to sign again. A node that has
     its log keeps running, whatever others report.
+
+    A node exits only once it has caught up and the chain has stalled. Until then, its
+    validator set may be outdated, and a peer's report of a lost log may be false.
     """
 
     def __init__(self, context: Context, refuse: Callable[[Exception], None]) -> None:
@@ -500,16 +505,13 @@ class LostLogs:
         self._refuse = refuse
         self._lost: dict[Address, None] = {}
         self._alarm = context.alarm(self._on_due)
-        self._is_waiting = False
+        self._since_ms: int | None = None
+        """The time since which too many logs have been lost."""
 
     def start(self) -> None:
-        """Check at startup whether too many validators have lost their logs of signed
-        messages.
-
-        No peer has reported yet. But a network of fewer than four validators tolerates
-        no loss, so this node's own lost log is enough.
-        """
-        self._look()
+        """Begin the periodic check if this node has lost its safety log."""
+        if not self._context.ports.safety.load().can_sign:
+            self._on_due()
 
     def on_status(self, peer: Address, status: Status) -> None:
         """Record from a peer's status message whether the peer still has its log of
@@ -519,8 +521,6 @@ class LostLogs:
             self._lost.pop(peer, None)
         elif peer in self._context.head.validators:
             self._lost[peer] = None
-        if not self._context.ports.safety.load().can_sign:
-            self._look()
 
     @property
     def lost(self) -> tuple[Address, ...]:
@@ -541,21 +541,34 @@ class LostLogs:
     def _is_too_many(self) -> bool:
         return self._count() > faulty_max(len(self._context.head.validators))
 
-    def _look(self) -> None:
-        if not self._is_too_many():
-            self._alarm.set(None)
-            self._is_waiting = False
-        elif not self._is_waiting:
-            interval_ms = self._context.settings.status_interval_ms
-            can_wait = bool(faulty_max(len(self._context.head.validators)))
-            wait_ms = EXIT_DELAY_INTERVALS * interval_ms if can_wait else 0
-            self._alarm.set(self._context.now_ms + wait_ms)
-            self._is_waiting = True
+    def _has_caught_up(self) -> bool:
+        context = self._context
+        peers, validators = context.ports.network.peers(), context.head.validators
+        # The other validators that lost their logs may have exited already.
+        is_heard = bool(self.lost) or any(p.address in validators for p in peers)
+        is_behind = any(peer.height > context.height for peer in peers)
+        return (is_heard or len(validators) == 1) and not is_behind
 
     def _on_due(self) -> None:
-        self._is_waiting = False
-        if not self._is_too_many():
-            return
+        context = self._context
+        interval_ms = context.settings.status_interval_ms
+        self._alarm.set(context.now_ms + interval_ms)
+        if not (self._is_too_many() and self._has_caught_up()):
+            self._since_ms = None
+        elif self._since_ms is None:
+            self._since_ms = context.now_ms
+        elif (
+            context.now_ms - self._since_ms >= EXIT_DELAY_INTERVALS * interval_ms
+            and self._is_stalled()
+        ):
+            self._exit()
+
+    def _is_stalled(self) -> bool:
+        consensus = self._context.consensus
+        overdue_ms = self._context.head_age_ms - consensus.empty_block_period_ms
+        return overdue_ms >= STALLED_ROUNDS * consensus.round_timeout_ms
+
+    def _exit(self) -> None:
         validators = self._context.head.validators
         self._refuse(
             TooManyLost(
@@ -564,6 +577,8 @@ class LostLogs:
                 f"{faulty_max(len(validators))} may lack it, so consensus is unsafe. "
                 "Stop all nodes, find the highest block that any of them holds "
                 "(`chandlery status`), then run `chandlery recover NODE_DIR --above "
-                "HEIGHT` with that height for each node that lost its log"
+                "HEIGHT` with that height for each node that lost its log. If "
+                "validators were added after this node's newest block, start those "
+                "first instead"
             )
         )
