@@ -484,9 +484,11 @@ class Rounds:
         return None if digest is None or self._state.has_body(digest) else digest
 
     def _request_prepared(self, changes: list[RoundChangeMessage]) -> None:
-        """Request each reported block that this node lacks, once per round."""
+        """Request each missing block that would complete a quorum, once per round."""
         state = self._state
-        for digest in map(self._missing_block, changes):
+        enough = sorted(map(_prepared_round, changes))[state.validators.quorum - 1]
+        useful = [change for change in changes if _prepared_round(change) >= enough]
+        for digest in map(self._missing_block, useful):
             if digest is not None and digest not in state.requested:
                 state.requested[digest] = None
                 self._out.emit(ObtainBlock(state.height, digest))

@@ -134,7 +134,7 @@ MAX_SCORE = 100
 """Penalty score at which a peer is banned for BAN_MS."""
 REPORT_PENALTY = 20
 """Penalty points for a peer that sent a well-formed but invalid message, such as an
-invalid block, or that failed to answer a block request.
+invalid block.
 """
 FRAME_PENALTY = 60
 """Penalty points for a peer that sent a malformed frame or kept exceeding its frame

@@ -15,6 +15,7 @@ from chandlery.common.ports import free_ports
 from chandlery.node.app import restarts
 from chandlery.node.app.diagnosis import diagnose
 from chandlery.node.app.restarts import (
+    PROOF_POLLS,
     SETTLING_POLLS,
     LostLogRecovery,
     certificate_days_left,
@@ -69,6 +70,24 @@ def test_it_signs_once_the_others_have_made_two_blocks_without_it() -> None:
 def test_it_does_not_sign_while_it_catches_up() -> None:
     returning = settled(10, 10, 10)
     assert returning.safe_height(status(12, 99, 99, 99, is_syncing=True)) is None
+
+
+def test_a_false_height_is_forgotten_when_its_peer_reports_a_lower_one() -> None:
+    returning = settled(10, 10, 10**12)
+    assert returning.safe_height(status(12, 12, 12, 12)) is None
+    assert returning.safe_height(status(14, 14, 14, 14)) == 15
+
+
+def test_a_lasting_false_height_delays_signing_only_for_a_limited_time() -> None:
+    returning, seen = settled(10, 10, 10**12), status(12, 12, 12, 10**12)
+    found = [returning.safe_height(seen) for _ in range(PROOF_POLLS + 1)]
+    assert found == [None] * PROOF_POLLS + [13]
+
+
+def test_one_low_height_does_not_permit_signing_early() -> None:
+    returning = settled(50, 50, 0)
+    for _ in range(3 * PROOF_POLLS):
+        assert returning.safe_height(status(20, 50, 50, 0)) is None
 
 
 def test_too_few_others_tell_nothing() -> None:

@@ -18,6 +18,7 @@ from chandlery.node.consensus.messages import (
     Proposal,
     ProposalMessage,
     RoundChange,
+    RoundChangeMessage,
 )
 from chandlery.node.consensus.timers import MAX_ROUND_JUMP
 from tests.node.consensus.one_engine import (
@@ -351,6 +352,36 @@ def test_the_block_of_the_highest_prepared_round_is_proposed_again() -> None:
     assert proposal.signed.payload == Proposal(1, 5, newer.digest)
     assert proposal.prepares == held.prepares
     assert len(proposal.round_changes) == 3
+
+
+def test_a_withheld_prepared_block_is_left_out_once_the_others_are_a_quorum() -> None:
+    stage = Stage("B").begin()
+    stage.receive(D.round_change(1, HELD), A.round_change(1))
+    assert stage.asked(ObtainBlock) == [ObtainBlock(1, HELD.digest)]
+    proposal = stage.clear().receive(C.round_change(1)).sent[0]
+    assert isinstance(proposal, ProposalMessage)
+    assert proposal.block.digest != HELD.digest
+    assert [s.payload for s in proposal.round_changes] == [RoundChange(1, 1)] * 3
+
+
+def test_a_lower_prepared_block_is_proposed_if_only_the_higher_header_is_known() -> (
+    None
+):
+    lower, higher = block("A"), block("D", "withheld")
+    stage = Stage("B").begin()
+    stage.receive(D.round_change(5, certificate("ACD", 3, higher.digest)))
+    stage.receive(A.prepare(5, lower.digest), D.proposal(3, higher))
+    stage.receive(A.round_change(5, certificate("ACD", 0, lower.digest)))
+    stage.receive(C.round_change(5)).clear().obtained(lower)
+    assert stage.payloads()[0] == Proposal(1, 5, lower.digest)
+
+
+def test_an_altered_echo_does_not_replace_the_message_to_retransmit() -> None:
+    stage = Stage("C").start().fire(TimerKind.ROUND)
+    own = stage.sent[-1]
+    assert isinstance(own, RoundChangeMessage)
+    stage.receive(RoundChangeMessage(own.signed, HELD.prepares), via="D")
+    assert stage.clear().fire(TimerKind.RESEND).asked(Broadcast) == [Broadcast(own)]
 
 
 def test_a_block_that_is_known_is_proposed_again_at_once() -> None:

@@ -19,6 +19,7 @@ from chandlery.node.chain.validators import (
 )
 from chandlery.node.gossip import catch_up
 from chandlery.node.gossip.catch_up import (
+    MAX_PEERS,
     Apply,
     Ask,
     Blame,
@@ -34,7 +35,6 @@ from chandlery.node.gossip.messages import MAX_BLOCKS_PER_ANSWER, Blocks
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import Address, Hash32
-from tests.common.wording import mentions
 from tests.node.storage.samples import GENESIS, child_of
 
 # The test chains have real keys and seals, and empty blocks.
@@ -233,7 +233,7 @@ def test_requests_and_buffers_stay_within_their_limits(
     assert len(world.asked) == 4
 
 
-def test_a_silent_peer_is_blamed_and_another_asked(
+def test_a_silent_peer_is_replaced_without_a_penalty(
     world: World, links: list[Link]
 ) -> None:
     world.silent = {PEERS[0]}
@@ -241,9 +241,7 @@ def test_a_silent_peer_is_blamed_and_another_asked(
     world.wait(LIMITS.grace_ms)
     world.announce(PEERS[1], links)
     world.wait(LIMITS.grace_ms + LIMITS.timeout_ms)
-    [(peer, reason)] = world.blamed
-    assert peer == PEERS[0]
-    assert "no answer" in reason
+    assert world.blamed == []
     assert world.applied == links
 
 
@@ -259,7 +257,7 @@ def test_a_request_is_overdue_also_when_another_event_came_first(
     assert world.machine.deadline_ms() == world.now_ms
     world.announce(PEERS[1], links)
     world.wait(world.now_ms)
-    assert any(peer == PEERS[0] and "no answer" in why for peer, why in world.blamed)
+    assert [ask.peer for ask in world.asked] == [PEERS[0], PEERS[1]]
     assert world.height == len(links)
 
 
@@ -279,9 +277,8 @@ def test_claims_without_blocks_count_for_nothing(
     world.chains[PEERS[0]] = []
     world.perform(world.machine.on_status(PEERS[0], 10**18, 0))
     world.wait(LIMITS.grace_ms)
-    [(peer, reason)] = world.blamed
-    assert peer == PEERS[0]
-    assert mentions(reason, "none of the blocks", "claim")
+    assert world.blamed == []
+    assert world.machine.lacks_next(PEERS[0])
     assert world.machine.target == 0
     world.announce(PEERS[1], links)
     world.wait(world.now_ms + LIMITS.grace_ms)
@@ -500,3 +497,27 @@ def test_it_follows_the_parent() -> None:
 def test_another_body_does_not_match() -> None:
     block = Block.decode(FIRST_LINK.block)
     assert not body_matches(Block(block.header, ()))
+
+
+def test_a_peer_is_not_asked_for_blocks_that_it_has_pruned(
+    world: World, links: list[Link]
+) -> None:
+    world.perform(world.machine.on_oldest(PEERS[0], 11, 0))
+    world.announce(PEERS[0], links)
+    world.wait(60_000)
+    assert not world.asked
+    assert world.machine.lacks_next(PEERS[0])
+    world.announce(PEERS[1], links[:10])
+    world.wait(120_000)
+    assert (world.applied, world.blamed) == (links, [])
+
+
+def test_a_validator_is_asked_first_among_any_number_of_followers(
+    world: World, links: list[Link]
+) -> None:
+    followers = [Address(n.to_bytes(20, "big")) for n in range(MAX_PEERS + 1)]
+    world.silent = set(followers)
+    for peer in (*followers, world.machine.validators.addresses[0]):
+        world.announce(peer, links)
+    world.wait(LIMITS.grace_ms)
+    assert world.applied == links

@@ -43,6 +43,7 @@ from chandlery.node.gossip.messages import (
     GetSignatures,
     GetTransactions,
     NodeRecords,
+    OldestBlock,
     Signatures,
     Status,
     TransactionBatch,
@@ -101,6 +102,7 @@ MESSAGES: list[WireMessage] = [
     Signatures(5, (b"message", b"other")),
     Unlinked((ADDRESS, Address(bytes(20)))),
     Unlinked(()),
+    OldestBlock(512),
     CollectSignatures(6, ADDRESS, (ADDRESS,), 2_000),
     CollectedSignatures(6, (ADDRESS,), (b"message",)),
     NodeRecords("", ()),
@@ -163,7 +165,7 @@ def test_frames_are_decoded_one_by_one() -> None:
 
 def test_every_kind_is_on_the_wire_under_its_fixed_number() -> None:
     kinds = {msgpack.unpackb(encode(message))[0] for message in MESSAGES}
-    assert sorted(kinds) == [kind.value for kind in FrameKind] == list(range(15))
+    assert sorted(kinds) == [kind.value for kind in FrameKind] == list(range(16))
     status = encode(Status(7, DIGEST, 3, has_log=False)).hex()
     assert status == "950407c420" + DIGEST.hex() + "0300"
 
@@ -177,7 +179,7 @@ MALFORMED = {
     "no array": (b"\x05", "expected an array"),
     "invalid byte": (b"\xc1", "expected an array"),
     "no kind": (b"\x90", "malformed msgpack"),
-    "unknown kind": (frame(15, 1), "expected a number from 0 to 14"),
+    "unknown kind": (frame(16, 1), "expected a number from 0 to 15"),
     "seen from nowhere": (
         frame(FrameKind.NODE_RECORDS, b"anna", []),
         "a node's record",

@@ -1,0 +1,241 @@
+"""Tests that one faulty peer cannot stop, mislead or incriminate an honest validator.
+
+Four drivers run in virtual time. They propose in the order A, B, C, D.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from chandlery.node.chain.block import Block
+from chandlery.node.chain.contracts import MAX_VALIDATORS
+from chandlery.node.consensus.messages import CommitMessage, ProposalMessage
+from chandlery.node.driver.context import DriverSettings
+from chandlery.node.driver.driver import Driver
+from chandlery.node.driver.fetching import MAX_ANSWER_MS
+from chandlery.node.driver.ports import WireMessage
+from chandlery.node.driver.signatures import FORWARDS_BURST
+from chandlery.node.execution.executor import Executed, ExecutionTimeout
+from chandlery.node.gossip.gossip import Gossip
+from chandlery.node.gossip.messages import (
+    MAX_TRANSACTION_BYTES,
+    BlockByDigest,
+    Blocks,
+    CollectSignatures,
+    GetBlocks,
+    GetTransactions,
+    Status,
+    Transactions,
+)
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.types import Address
+from chandlery.node.txpool.pool import TxPool
+from tests.node.driver.cluster import CONSENSUS_MESSAGES, Hub, key_of, transfer
+from tests.node.driver.test_virtual_time import runs
+
+ADDRESSES = [key_of(number).address for number in range(4)]
+A, B, C, D = sorted(ADDRESSES)
+Change = Callable[[Address, Address, WireMessage], WireMessage | None]
+
+
+class Net:
+    """A network whose messages pass through `change`, which drops one with None."""
+
+    hub: Hub
+    drivers: dict[Address, Driver]
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def run(self, change: Change, scenario: Callable[[], Awaitable[None]]) -> None:
+        def intercept(sender: Address, to: Address, message: WireMessage) -> bool:
+            if (changed := change(sender, to, message)) is not None:
+                self.send(sender, to, changed)
+            return True
+
+        def prepare(hub: Hub) -> None:
+            self.hub, hub.drop = hub, intercept
+
+        async def main(drivers: list[Driver]) -> None:
+            self.drivers = dict(zip(ADDRESSES, drivers, strict=True))
+            async with asyncio.timeout(120):
+                await scenario()
+
+        runs(self._path, main, prepare)
+
+    def send(self, sender: Address, to: Address, message: WireMessage) -> None:
+        asyncio.get_running_loop().call_soon(
+            self.hub.meshes[to].deliver, sender, message
+        )
+
+    async def reach(self, node: Address, height: int) -> None:
+        while self.drivers[node].head.header.number < height:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
+    def penalized(self) -> set[Address]:
+        return {peer for mesh in self.hub.meshes.values() for peer, _ in mesh.reports}
+
+
+@pytest.fixture
+def net(tmp_path: Path) -> Net:
+    return Net(tmp_path)
+
+
+def padded(proposal: ProposalMessage, *raws: bytes) -> ProposalMessage:
+    hashes = (*proposal.block.transaction_hashes, *map(keccak256, raws))
+    return replace(proposal, block=replace(proposal.block, transaction_hashes=hashes))
+
+
+@pytest.mark.parametrize(
+    "extra",
+    [[b""], [b"\x02junk"], [b"\x02" * 100_000] * 41],
+    ids=["empty", "junk", "oversized"],
+)
+def test_a_padded_transaction_list_counts_against_its_sender(
+    net: Net, extra: list[bytes]
+) -> None:
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        if (sender, to) == (A, B) and isinstance(sent, ProposalMessage):
+            return padded(sent, *extra)
+        if sender == A and isinstance(sent, Transactions):
+            return replace(sent, transactions=(extra[0],))
+        return None if isinstance(sent, GetBlocks) else sent
+
+    net.run(change, lambda: net.reach(B, 1))
+    assert net.drivers[B].head.header.coinbase == A
+    assert net.penalized() == {A}
+
+
+def test_a_relay_passes_on_the_true_transaction_hashes(net: Net) -> None:
+    relayed = []
+
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage:
+        if isinstance(sent, ProposalMessage):
+            if sender == A:
+                return padded(sent, b"junk")
+            relayed.append((to, sent.block.transaction_hashes))
+        return sent
+
+    async def scenario() -> None:
+        net.hub.part(A, D)
+        await net.reach(D, 1)
+
+    net.run(change, scenario)
+    assert set(relayed) == {(D, ())}
+
+
+def test_a_synced_block_with_an_empty_item_counts_against_its_sender(net: Net) -> None:
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        if sender == A and isinstance(sent, Blocks):
+            raw, certificate = sent.blocks[0]
+            forged = replace(Block.decode(raw), transactions=(b"",))
+            return replace(sent, blocks=((forged.encode(), certificate),))
+        return None if to == D and isinstance(sent, CONSENSUS_MESSAGES) else sent
+
+    net.run(change, lambda: net.reach(D, 3))
+    assert net.penalized() == {A}
+
+
+def test_a_slow_validator_finishes_a_prepared_block_without_its_proposer(
+    net: Net, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        if sender == A and isinstance(sent, CommitMessage):
+            net.hub.leave(A)
+            net.hub.drop = lambda sender, *_: sender == A
+            return None
+        return sent
+
+    async def scenario() -> None:
+        execute = net.drivers[D].executor.execute
+
+        def slow(block: bytes, time_ms: int | None = None) -> Executed:
+            if time_ms is not None:
+                raise ExecutionTimeout("too slow")
+            return execute(block)
+
+        monkeypatch.setattr(net.drivers[D].executor, "execute", slow)
+        await net.reach(D, 1)
+
+    net.run(change, scenario)
+    assert net.drivers[D].head.header.coinbase == A
+
+
+def test_a_block_that_arrives_after_the_request_timeout_is_accepted(net: Net) -> None:
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        if isinstance(sent, BlockByDigest):
+            delay_s = 2 * MAX_ANSWER_MS / 1000
+            asyncio.get_running_loop().call_later(delay_s, net.send, sender, to, sent)
+        is_lost = to == D and isinstance(sent, ProposalMessage | Blocks | BlockByDigest)
+        return None if is_lost else sent
+
+    net.run(change, lambda: net.reach(D, 1))
+    assert net.penalized() == set()
+
+
+def test_one_false_height_does_not_change_the_sync_status(net: Net) -> None:
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        if sender == D and isinstance(sent, Status):
+            return replace(sent, height=10**12)
+        return None if sender == D and isinstance(sent, Blocks) else sent
+
+    async def scenario() -> None:
+        for _ in range(20):
+            await asyncio.sleep(0.7)
+            status = net.drivers[A].status()
+            assert (status.is_at_head, status.is_syncing) == (True, False)
+            assert status.sync_target == status.height
+
+    net.run(change, scenario)
+
+
+@pytest.mark.parametrize("oldest", [2, 1], ids=["announced", "older release"])
+def test_a_node_behind_pruned_peers_needs_a_snapshot_and_penalizes_nobody(
+    net: Net, oldest: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        if isinstance(sent, Blocks):
+            return replace(sent, blocks=())
+        return None if to == D and isinstance(sent, CONSENSUS_MESSAGES) else sent
+
+    async def scenario() -> None:
+        for node in (A, B, C):
+            monkeypatch.setattr(net.drivers[node].store, "oldest", oldest)
+        await net.reach(A, 3)
+        await asyncio.sleep(DriverSettings().status_interval_ms / 1000)
+        for _ in range(10):
+            await asyncio.sleep(0.7)
+            status = net.drivers[D].status()
+            assert (status.needs_snapshot, status.is_syncing) == (True, True)
+            assert (status.is_at_head, status.sync_target >= 3) == (False, True)
+            assert {peer.oldest for peer in status.peers} == {oldest}
+
+    net.run(change, scenario)
+    assert net.penalized() == set()
+
+
+def test_forwarded_signature_requests_stay_within_the_limits_of_peers(net: Net) -> None:
+    forwarded = []
+
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage:
+        if (sender, to) == (A, B) and isinstance(sent, CollectSignatures):
+            forwarded.append(sent)
+        return sent
+
+    async def scenario() -> None:
+        for number in range(50):
+            net.send(D, A, CollectSignatures(number, D, (D,) * MAX_VALIDATORS, 2_000))
+            await asyncio.sleep(0.001)
+
+    net.run(change, scenario)
+    assert [sorted(sent.asked) for sent in forwarded] == [[A, B, C, D]] * FORWARDS_BURST
+
+
+def test_a_transaction_that_exceeds_the_frame_limit_is_not_served_singly() -> None:
+    raws = transfer(0, 0), b"\x02" * (MAX_TRANSACTION_BYTES + 1)
+    proposed = {keccak256(raw): raw for raw in raws}
+    answer = Gossip(TxPool()).answer(GetTransactions(1, tuple(proposed)), proposed)
+    assert answer.transactions == raws[:1]
