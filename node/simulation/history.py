@@ -44,6 +44,10 @@ class FirstSent:
     """
     has_body: bool
     """For a COMMIT, whether the block's body was stored when the message was sent."""
+    is_lock_durable: bool = True
+    """Whether a restart at this moment would have restored the host's lock, which is
+    the prepared certificate that it held in memory.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +94,15 @@ class Recovered:
     above: int
 
 
+@dataclass(frozen=True, slots=True)
+class Penalty:
+    """A record that `host` gave penalty points to `peer`."""
+
+    host: str
+    peer: str
+    reason: str
+
+
 @dataclass(slots=True)
 class History:
     """Everything that was recorded during a simulation, in order."""
@@ -129,6 +142,11 @@ class History:
     _wire: blake2b = field(default_factory=lambda: blake2b(digest_size=16))
     unfinished: list[str] = field(default_factory=list)
     """Descriptions of the client requests that were still pending at the end."""
+    penalties: list[Penalty] = field(default_factory=list)
+    signing_bans: dict[str, None] = field(default_factory=dict)
+    """The hosts that stopped signing because their safety log seemed outdated."""
+    restored_ms: dict[str, int] = field(default_factory=dict)
+    """The time at which each restored validator was started again."""
 
     def note(self, host: str, what: str) -> None:
         """Add a line to the log."""
@@ -140,7 +158,7 @@ class History:
 
     @property
     def digest(self) -> str:
-        """A hash of the log and of every consensus message sent."""
+        """A hash of the log and of every message sent."""
         sink = self._wire.copy()
         for line in self.lines:
             sink.update(line.encode())

@@ -8,9 +8,11 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from random import Random
 
+from chandlery.node.app.restarts import until_safe
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import CommitCertificate, SigningDomain
 from chandlery.node.driver.context import DriverPorts, DriverSettings
@@ -25,10 +27,16 @@ from chandlery.node.simulation.checkers.evidence import (
     EquivocationWatch,
     forget_unstored,
 )
+from chandlery.node.simulation.fuzzer import Fuzzer
 from chandlery.node.simulation.history import Ended, Final, History, Recovered
 from chandlery.node.simulation.machine.disk import Disk, PowerLost, SimulatedBlockStore
 from chandlery.node.simulation.machine.keys import SimulatedSigner, SimulatedVerifier
-from chandlery.node.simulation.machine.ledger import Executions, Ledger, StateDisk
+from chandlery.node.simulation.machine.ledger import (
+    Executions,
+    Ledger,
+    Processor,
+    StateDisk,
+)
 from chandlery.node.simulation.machine.network import Port, Wire
 from chandlery.node.simulation.machine.virtual_time import (
     OWNER,
@@ -38,6 +46,9 @@ from chandlery.node.simulation.machine.virtual_time import (
 )
 from chandlery.node.simulation.observer import Observer
 from chandlery.node.simulation.plan import Lie
+from chandlery.node.simulation.repairs import Repairs
+from chandlery.node.storage.directory import RETURNING
+from chandlery.node.storage.log_recovery import NodeFacts
 from chandlery.node.storage.safety_log import Binding, FileSafetyLog, SafetyLogCorrupt
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits
@@ -113,9 +124,17 @@ class Host:
         Otherwise "".
         """
         self.starts = 0
+        self.fuzzer: Fuzzer | None = None
+        self.processor: Processor | None = None
+        """The host's execution times, if a fault slows it down at some point."""
+        self.has_original_log = True
+        self.repairs = Repairs(
+            around.genesis, self.signer.address, self.disk, self.store
+        )
         self._around = around
         self._state = StateDisk()
-        self._binding = Binding(identity, self.signer.address, around.genesis.digest)
+        self._lost_blocks: dict[Hash32, None] = {}
+        """The blocks that a fault has deleted, which the host stores a second time."""
         self._records: Sequence[NodeRecord] = ()
         self._lanes: list[Lane] = []
         self._tasks: list[asyncio.Task[None]] = []
@@ -125,6 +144,11 @@ class Host:
         resets it to None.
         """
         FileSafetyLog.create(SAFETY_LOG, self._binding, self.disk)
+
+    @property
+    def _binding(self) -> Binding:
+        genesis = self._around.genesis
+        return Binding(self.store.identity, self.signer.address, genesis.digest)
 
     @property
     def is_up(self) -> bool:
@@ -142,6 +166,11 @@ class Host:
         head = self.store.head()
         return head.height if head else 0
 
+    def fuzz(self, random: Random, honest: Sequence[Address]) -> None:
+        """Mutate the messages to the `honest` nodes from the next start."""
+        note = partial(self._around.history.note, self.name)
+        self.fuzzer = Fuzzer(random, self._around.domain, self.signer, honest, note)
+
     def location(self, transaction_hash: Hash32) -> tuple[int, int] | None:
         """Return a final transaction's height and index; None if unknown or paused."""
         return None if self.is_paused else self.store.location(transaction_hash)
@@ -152,7 +181,12 @@ class Host:
         """
         if self.driver is not None:
             work = self.driver.submit(raws)
-            await self._around.loop.create_task(work, context=self.context)
+            task = self._around.loop.create_task(work, context=self.context)
+            # A client's timeout must not wait for a paused process to handle it.
+            try:
+                await asyncio.shield(task)
+            finally:
+                task.cancel()
 
     def save(self, records: Sequence[NodeRecord]) -> None:
         """Store the peers' network addresses so that they survive a restart.
@@ -189,6 +223,7 @@ class Host:
         safety = FileSafetyLog(SAFETY_LOG, self._binding, self.disk, COMPACT_BYTES)
         ledger = Ledger(around.genesis, self._state, around.executions)
         ledger.on_commit = self._on_state
+        ledger.processor = self.processor or ledger.processor
         self.ledger = ledger
         port = Port(self.name, around.wire, around.history, self.context)
         record = around.record
@@ -218,12 +253,31 @@ class Host:
         driver = Driver(around.genesis, ports, pool, Gossip(pool), self._settings())
         await driver.start()
         port.inbox = driver.inbox
+        self._instrument(driver, port, ledger)
+        self.driver, self._port = driver, port
+        self._tasks = [around.loop.create_task(driver.run())]
+        self._tasks[0].add_done_callback(self._on_done)
+        if self.disk.cached(RETURNING):
+            self._tasks.append(around.loop.create_task(self._sign_again(driver)))
+        around.wire.join(port)
+
+    async def _sign_again(self, driver: Driver) -> None:
+        """Restart with a new safety log once that is safe, as `node.app.main` does."""
+        above = await until_safe(driver, self.signer.address)
+        self.crash(False, f"restarts to sign above {above}")
+        self.repairs.sign_again(above)
+        self._tasks = [self._around.loop.create_task(self.start())]
+
+    def _instrument(self, driver: Driver, port: Port, ledger: Ledger) -> None:
+        """Attach the checks to a node, and its misbehaviour to a Byzantine one."""
+        around, is_byzantine = self._around, bool(self.lies or self.fuzzer)
+        port.fuzzer = self.fuzzer
         self.observer = Observer(
             self.name, driver, self.store, self.disk, around.history
         )
-        port.witness = None if self.lies else self.observer
+        port.witness = None if is_byzantine else self.observer
         suspects = [a for a in around.suspects if a != self.signer.address]
-        if suspects and not self.lies:
+        if suspects and not is_byzantine:
             engine, history = driver._engine, around.history
             driver._loop.engine = EquivocationWatch(
                 engine, self.name, suspects, history
@@ -238,11 +292,6 @@ class Host:
                 driver,
                 ledger,
             )
-        self.driver, self._port = driver, port
-        loop = around.loop
-        self._tasks = [loop.create_task(driver.run())]
-        self._tasks[0].add_done_callback(self._on_done)
-        around.wire.join(port)
 
     def _settings(self) -> DriverSettings:
         addresses = self._around.wire.addresses
@@ -253,12 +302,16 @@ class Host:
         loop, random = self._around.loop, self.random
         is_quick = random.random() < QUICK_SHARE
         disk_s = 0.0 if is_quick else DISK_S
-        limits_s = (EXECUTOR_S, disk_s, 0.0, BACKGROUND_S)
-        self._lanes = [
-            Lane(loop, (lambda most: lambda: random.random() * most)(most_s))
-            for most_s in limits_s
+        executor, *_ = self._lanes = [
+            Lane(loop, lambda: random.random() * EXECUTOR_S),
+            Lane(loop, lambda: random.random() * (disk_s + self.disk.slow_s)),
+            Lane(loop, lambda: 0.0),
+            Lane(loop, lambda: random.random() * BACKGROUND_S),
         ]
-        return Lanes(*self._lanes, small_at_once=is_quick)
+        if self.processor:
+            executor.duration_s = self.processor.take_spent_s
+        # A slow block is a large one, which a node never executes on its event loop.
+        return Lanes(*self._lanes, small_at_once=is_quick and not self.processor)
 
     def crash(self, is_power_cut: bool, why: str) -> None:
         """Kill the node's process; a power cut also loses unsynced writes."""
@@ -293,19 +346,29 @@ class Host:
     def place_log(self, content: bytes | None) -> None:
         """Overwrite the host's safety log with `content`; None deletes the file."""
         self.disk.place(SAFETY_LOG.name, content)
+        self.has_original_log = False
 
-    def recover_log(self, above: int | None) -> None:
-        """Create a new safety log as `chandlery recover` does."""
-        height = self.height + 1 if above is None else max(above, self.height)
-        desk = Disk(self.random)
-        FileSafetyLog.create(SAFETY_LOG, self._binding, desk)
-        log = FileSafetyLog(SAFETY_LOG, self._binding, desk)
-        log.forbid(height)
-        self.place_log(desk.durable(SAFETY_LOG.name))
+    def recover_log(self, above: int | None, network: Sequence[NodeFacts] = ()) -> None:
+        """Create a new safety log with `chandlery recover`."""
+        height = self.repairs.recover(above, network)
+        self.has_original_log = False
         self.refused = ""
         history = self._around.history
         history.recovered.append(Recovered(history.now_ms(), self.name, height))
         history.note(self.name, f"recovered: signs above {height}")
+
+    def restore(self, snapshot: Sequence[FinalBlock]) -> None:
+        """Install a snapshot of these blocks with `chandlery restore`."""
+        self.repairs.restore(snapshot)
+        self._state = StateDisk()
+        self._around.history.note(self.name, f"restored at {self.height}")
+
+    def lose_blocks(self) -> None:
+        """Replace the block store with an empty one (`chandlery recover --blocks`)."""
+        self._lost_blocks |= dict.fromkeys(f.header.digest for f in self.store.finals)
+        self.repairs.recover_blocks()
+        self._state = StateDisk()
+        forget_unstored(self._around.history, self.name, ())
 
     def become_copy_of(self, other: "Host") -> None:
         """Copy another host's whole disk, like a wrongly restored backup."""
@@ -331,6 +394,9 @@ class Host:
     def _on_final(self, final: FinalBlock) -> None:
         history = self._around.history
         header = final.header
+        if header.digest in self._lost_blocks:
+            del self._lost_blocks[header.digest]
+            return
         at = f"{header.number} {header.digest.hex()[:8]}"
         history.note(self.name, f"final {at} with {len(final.hashes)}")
         certificate = CommitCertificate.decode(final.certificate)

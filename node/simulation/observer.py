@@ -12,6 +12,7 @@ from chandlery.node.consensus.messages import (
     AnySigned,
     CommitMessage,
     Payload,
+    PreparedCertificate,
     ProposalMessage,
     RoundChange,
     RoundChangeMessage,
@@ -24,6 +25,7 @@ from chandlery.node.consensus.round_state import (
     ROUNDS_KEPT,
     Phase,
 )
+from chandlery.node.consensus.safety import SigningGuard
 from chandlery.node.driver.commits import MAX_UNWRITTEN
 from chandlery.node.driver.context import MAX_BODIES, MAX_OPEN
 from chandlery.node.driver.driver import Driver
@@ -48,6 +50,7 @@ from chandlery.node.storage.safety_log import (
     FRAME_BYTES,
     HEADER_BYTES,
     SIGNED,
+    state_of,
 )
 from chandlery.node.txpool.queues import Dropped
 
@@ -187,6 +190,7 @@ class DurableRecords:
         self._disk = disk
         self._read = b""
         self._records: list[bytes] = []
+        self._payloads: list[bytes] = []
 
     def holds(self, payload: Payload) -> bool:
         """Return whether the safety log on disk records the signing of `payload`."""
@@ -194,18 +198,29 @@ class DurableRecords:
         spelled = _spelled(payload)
         return any(record.startswith(spelled) for record in reversed(self._records))
 
+    def lock_at(self, height: int) -> PreparedCertificate | None:
+        """Return the lock that the node's startup code restores from the records of
+        this height.
+        """
+        self._update()
+        prefix = rlp.encode_int(height)
+        pairs = zip(self._records, self._payloads, strict=True)
+        payloads = [payload for record, payload in pairs if record.startswith(prefix)]
+        return SigningGuard(state_of(payloads)).prepared
+
     def _update(self) -> None:
         data = self._disk.durable(LOG_NAME)
         if data == self._read:
             return
         at = len(self._read)
         if not at or not data.startswith(self._read):  # The log was rewritten.
-            at, self._records = HEADER_BYTES, []
+            at, self._records, self._payloads = HEADER_BYTES, [], []
         while at + FRAME_BYTES <= len(data):
             end = at + FRAME_BYTES + int.from_bytes(data[at : at + 4], "big")
             content = data[at + FRAME_BYTES : end]
             if content[:1] == SIGNED:
                 self._records.append(_announced(content[1:]))
+                self._payloads.append(content)
             at = end + CHECKSUM_BYTES
         self._read = data
 
@@ -269,9 +284,17 @@ class Observer:
                 self._name,
                 message,
                 self._records.holds(signed.payload) or self._is_old(signed),
-                has_body,
+                has_body or self._is_old(signed),
+                self._is_lock_durable(signed.payload.height),
             )
         )
+
+    def _is_lock_durable(self, height: int) -> bool:
+        current = self._driver._engine._height
+        if current is None or current.state.height != height:
+            return True
+        state = current.state
+        return not state.active or self._records.lock_at(height) == state.prepared
 
     def _is_old(self, signed: AnySigned) -> bool:
         """Return whether the host already sent this message before a restart.
@@ -292,6 +315,7 @@ class Observer:
 
     def close(self) -> None:
         """Stop observing the transaction pool, which is lost when the host stops."""
+        self._note_signing_ban()
         for stop in self._stops:
             stop()
 
@@ -312,6 +336,7 @@ class Observer:
             now.overflows.append(f"{self._name}: {text}")
         self._note_lag()
         self._note_silence()
+        self._note_signing_ban()
         gone = {
             digest: None
             for digest in self._admitted
@@ -327,6 +352,10 @@ class Observer:
         self._admitted = {
             d: None for d in self._admitted if d in self._driver.pool or d in gone
         }
+
+    def _note_signing_ban(self) -> None:
+        if self._driver._context.foreign_signature_ms is not None:
+            self._history.signing_bans[self._name] = None
 
     def _note_lag(self) -> None:
         if lag := lagging(self._driver):

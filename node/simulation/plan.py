@@ -3,7 +3,8 @@
 A plan stays within the protocol's fault model. At most f validators in total are
 Byzantine, share their key with a second host, or have a lost or outdated safety log
 (the record of signed messages). Crashes, pauses, partitions and disk errors are
-unlimited until all faults end at `heal_s`.
+unlimited until `heal_s`. After that, a quorum of honest validators is free of faults,
+while the faults of the other hosts may be permanent.
 
 There is one exception. In a plan without Byzantine validators, more than f validators
 may lose their safety logs together. The chain then halts until all are recovered
@@ -13,13 +14,14 @@ Links may be missing permanently, as long as the honest validators stay connecte
 Faults are independent, so removing some (`with_faults`) does not change the others.
 """
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import combinations
 from random import Random
 
-from chandlery.node.simulation.machine.keys import NAMES
+from chandlery.node.simulation.machine.keys import FOLLOWERS, NAMES
 
 SIZES = (1, 4, 4, 4, 4, 5, 6, 7, 7, 10)
 FAULTS_FROM_S, HEAL_S = 1.0, 16.0
@@ -32,6 +34,12 @@ CHANGED = 0.2
 """The probability that the chain's settings change during a simulation."""
 WRONG_TIME = 0.1
 """The probability that a simulation sets all clocks far ahead for a while."""
+ONLY_INCIDENT, SMALL_SIZES = 0.45, (4, 4, 7)
+"""The probability that a small network has only the correlated faults of one incident.
+Many faults at once tend to mask each other.
+"""
+WITHOUT_INCIDENT = 0.15
+"""The probability that a simulation has only independent, temporary faults."""
 
 
 def liars_survived(count: int) -> int:
@@ -100,6 +108,27 @@ class Kind(StrEnum):
     MOVE = "moves to another address"
     FAR = "far from each other"
     NEAR = "all near each other"
+    FUZZ = "mutates and withholds messages"
+    RUSH = "has the fastest links"
+    UNBANNABLE = "Byzantine nodes evade bans"
+    FOLLOWER = "honest follower"
+    SLOW_DISK = "slow disk"
+    SLOW_EXECUTION = "slow execution"
+    RESTORE = "restored from a snapshot"
+    RESTORE_ALL = "all restored from snapshots and recovered"
+    LOST_BLOCKS = "blocks lost"
+    LOST_DISK = "blocks and safety log lost"
+    DEAF = "receives nothing"
+    UNHEARD = "sends nothing"
+
+
+RESTORES = (Kind.RESTORE, Kind.LOST_BLOCKS, Kind.LOST_DISK)
+"""The faults after which a validator must resume signing automatically."""
+IMPAIRMENTS = (
+    *(Kind.KILL, Kind.PAUSE, Kind.SPLIT, Kind.LINK, Kind.ONE_WAY, Kind.DEAF),
+    *(Kind.UNHEARD, Kind.FULL, Kind.SLOW_DISK, Kind.SLOW_EXECUTION),
+)
+"""The faults that can be permanent. Each counts against the first of its hosts."""
 
 
 class Lie(StrEnum):
@@ -137,11 +166,22 @@ class Fault:
     kind: Kind
     hosts: tuple[str, ...] = ()
     value: float = 0.0
+    trigger: str = ""
+    """A consensus message type, such as "COMMIT". If set, the fault is postponed until
+    one of `hosts` broadcasts such a message, or any host if `hosts` is empty.
+    """
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether the fault stays in place while liveness is checked."""
+        return self.until_s == math.inf
 
     def __str__(self) -> str:
         where = f" {','.join(self.hosts)}" if self.hosts else ""
         value = f" ({self.value:g})" if self.value else ""
-        return f"{self.at_s:6.2f}-{self.until_s:5.2f} s  {self.kind}{where}{value}"
+        until = "the end" if self.is_permanent else f"{self.until_s:5.2f} s"
+        trigger = f", at the next {self.trigger}" if self.trigger else ""
+        return f"{self.at_s:6.2f}-{until}  {self.kind}{where}{value}{trigger}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,9 +220,31 @@ class Plan:
         A validator is included if it is Byzantine, if its key runs on two hosts, or if
         its log of signed messages is replaced by an old copy.
         """
-        kinds = (Kind.OLD_LOG, Kind.CLONE)
-        copied = [fault.hosts[0] for fault in self.faults if fault.kind in kinds]
-        return tuple(dict.fromkeys([*(n for n, _ in self.liars), *self.twins, *copied]))
+        copied = self.hosts_with(Kind.OLD_LOG, Kind.CLONE)
+        names = dict.fromkeys([*self.byzantine, *self.twins, *copied])
+        return tuple(name for name in names if name not in FOLLOWERS)
+
+    @property
+    def byzantine(self) -> tuple[str, ...]:
+        """The validators and followers that tamper with messages."""
+        liars = [name for name, _ in self.liars]
+        return tuple(dict.fromkeys([*liars, *self.hosts_with(Kind.FUZZ)]))
+
+    @property
+    def followers(self) -> tuple[str, ...]:
+        """The hosts that never become validators, both honest and Byzantine."""
+        names = self.hosts_with(Kind.FOLLOWER, Kind.FUZZ)
+        return tuple(name for name in names if name in FOLLOWERS)
+
+    @property
+    def impaired(self) -> tuple[str, ...]:
+        """The hosts with a permanent fault, which need not make progress."""
+        faults = [f for f in self.faults if f.is_permanent and f.kind in IMPAIRMENTS]
+        return tuple(dict.fromkeys(fault.hosts[0] for fault in faults))
+
+    def hosts_with(self, *kinds: Kind) -> tuple[str, ...]:
+        """Return the first host of each fault of these kinds, without duplicates."""
+        return tuple(dict.fromkeys(f.hosts[0] for f in self.faults if f.kind in kinds))
 
     @property
     def wiped(self) -> tuple[str, ...]:
@@ -224,6 +286,26 @@ class Plan:
 
 def plan_of(seed: int, size: int | None = None) -> Plan:
     """Return the plan for `seed`; `size` fixes the number of validators."""
+    random = Random(f"{seed}/incident")
+    style = random.random()
+    if style < ONLY_INCIDENT:
+        small = random.choice(SMALL_SIZES)
+        plan = base_plan(seed, size or small)
+        plan = replace(plan, spare="", liars=(), twins=(), faults=(), clients=1)
+    else:
+        plan = base_plan(seed, size)
+    if style > 1 - WITHOUT_INCIDENT:
+        return plan
+    # The faults of an incident begin together, because independent faults would rarely
+    # hit the same block.
+    at_s = round(random.uniform(FAULTS_FROM_S, HEAL_S - 4), 3)
+    for draw in (_fuzzers, _restores, _permanent_faults, _slow_hosts, _timed_crashes):
+        plan = replace(plan, faults=(*plan.faults, *draw(plan, random, at_s)))
+    return plan
+
+
+def base_plan(seed: int, size: int | None) -> Plan:
+    """Return a seed's network with its independent, temporary faults."""
     random = Random(f"{seed}/plan")
     drawn = random.choice(SIZES)
     count = size or drawn
@@ -444,9 +526,7 @@ def _fault(random: Random, names: list[str], honest: list[str]) -> Fault:
 
     Such faults do not count toward the limit of f faulty validators.
     """
-    kind = random.choice(
-        [k for k in Kind if k not in _BUDGETED] + [Kind.MUTE, Kind.LOCKS]
-    )
+    kind = random.choice((*_BENIGN, Kind.MUTE, Kind.LOCKS))
     at_s = random.uniform(FAULTS_FROM_S, HEAL_S - 2)
     until_s = min(HEAL_S, at_s + random.choice((0.2, 1.0, 3.0, 8.0)) * random.random())
     hosts, value = tuple[str, ...](), 0.0
@@ -481,18 +561,99 @@ def _fault(random: Random, names: list[str], honest: list[str]) -> Fault:
     return Fault(round(at_s, 3), round(until_s, 3), kind, hosts, value)
 
 
-_BUDGETED = (
-    Kind.LOST_LOG,
-    Kind.FOREIGN_LOG,
-    Kind.OLD_LOG,
-    Kind.RECOVER,
-    Kind.CLONE,
-    Kind.WIPE,
-    Kind.JOIN,
-    Kind.LEAVE,
-    Kind.UNLINKED,
-    Kind.CHANGE,
-    Kind.MOVE,
-    Kind.FAR,
-    Kind.NEAR,
+_BENIGN = (
+    *(Kind.KILL, Kind.POWER, Kind.PAUSE, Kind.BLACKOUT, Kind.WRITE, Kind.SPLIT),
+    *(Kind.ONE_WAY, Kind.LINK, Kind.LOSS, Kind.MUTE, Kind.LOCKS, Kind.REPEAT),
+    *(Kind.SHUFFLE, Kind.SLOW, Kind.FULL, Kind.SYNC, Kind.JUMP, Kind.BURST),
 )
+TRIGGERS = ("PROPOSAL", "PREPARE", "COMMIT", "COMMIT", "COMMIT", "ROUND_CHANGE")
+SLOW_S = {Kind.SLOW_DISK: (0.05, 0.5, 2.0), Kind.SLOW_EXECUTION: (1.0, 4.5, 6.0)}
+"""The possible durations of a slow write and of a slow block. A simulated validator
+allows four seconds for executing a proposed block.
+"""
+
+
+def _reliable(plan: Plan) -> list[str]:
+    """Return the validators that are certain to vote after the temporary faults."""
+    lost = plan.hosts_with(Kind.LOST_LOG, Kind.FOREIGN_LOG, *RESTORES)
+    others = (*plan.faulty, *plan.wiped, *plan.impaired, *lost)
+    return [name for name in plan.validators if name not in others]
+
+
+def _expendable(plan: Plan, needed: int) -> list[str]:
+    """Return the validators of which one more may fail if `needed` must remain."""
+    reliable, leaving = _reliable(plan), plan.hosts_with(Kind.LEAVE)
+    # In these plans, the validators depend on each other to stay connected or to be
+    # recovered.
+    kinds = (Kind.UNLINKED, Kind.MOVE, Kind.RESTORE_ALL)
+    if len(reliable) <= needed or any(fault.kind in kinds for fault in plan.faults):
+        return []
+    return [name for name in reliable if name not in leaving]
+
+
+def _fuzzers(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
+    """Yield the Byzantine nodes that mutate messages, and sometimes a follower."""
+    names = [name for name, _ in plan.liars if random.random() < 0.5]
+    free = _expendable(plan, plan.size - liars_survived(plan.size))
+    if free and not names and random.random() < 0.6:
+        names.append(random.choice(free))
+    # A recovery of all validators needs the cooperation of every node that has blocks.
+    if not (plan.wiped or plan.hosts_with(Kind.MOVE)):
+        if random.random() < 0.35:
+            names.append(FOLLOWERS[0])
+        if random.random() < 0.15:
+            yield Fault(0.0, math.inf, Kind.FOLLOWER, FOLLOWERS[1:])
+    for name in names:
+        yield Fault(0.0, math.inf, Kind.FUZZ, (name,))
+        if random.random() < 0.7:
+            yield Fault(0.0, math.inf, Kind.RUSH, (name,))
+    # A careful attacker stays below the penalty limit, so no property may rely on bans.
+    if (names or plan.liars) and random.random() < 0.7:
+        yield Fault(0.0, math.inf, Kind.UNBANNABLE)
+
+
+def _restores(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
+    """Sometimes yield a restore of one validator or of the whole network.
+
+    The fault's value is the share of the chain that the snapshot holds.
+    """
+    free = _expendable(plan, plan.size - liars_survived(plan.size))
+    share, trigger = random.choice((0.5, 1.0)), random.choice(TRIGGERS)
+    is_intact = len(_reliable(plan)) == plan.size and not plan.byzantine
+    if free and random.random() < (0.7 if plan.faulty else 0.2):
+        kind = random.choice((Kind.RESTORE, *RESTORES))
+        share *= kind is Kind.RESTORE
+        yield Fault(at_s, at_s + 0.5, kind, (random.choice(free),), share, trigger)
+    elif is_intact and random.random() < 0.2:
+        yield Fault(at_s, at_s + 0.5, Kind.RESTORE_ALL, (), share, trigger)
+
+
+def _permanent_faults(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
+    """Yield faults that never end, for validators that a quorum does not need."""
+    while (free := _expendable(plan, quorum_of(plan.size))) and random.random() < 0.9:
+        kind = random.choice((Kind.KILL, random.choice(IMPAIRMENTS)))
+        hosts: tuple[str, ...] = (random.choice(free),)
+        if kind in (Kind.LINK, Kind.ONE_WAY):
+            hosts += (random.choice([n for n in plan.validators if n not in hosts]),)
+        value = random.choice(SLOW_S.get(kind, (0.0,)))
+        fault = Fault(at_s, math.inf, kind, hosts, value, random.choice(TRIGGERS))
+        plan = replace(plan, faults=(*plan.faults, fault))
+        yield fault
+
+
+def _slow_hosts(plan: Plan, random: Random, at_s: float) -> Iterator[Fault]:
+    """Sometimes yield a slow disk and slow execution."""
+    for kind, durations_s in SLOW_S.items():
+        if random.random() < (0.8 if plan.impaired else 0.25):
+            name = random.choice(_reliable(plan) or plan.validators)
+            until_s = round(at_s + random.uniform(1, 4), 3)
+            yield Fault(at_s, until_s, kind, (name,), random.choice(durations_s))
+
+
+def _timed_crashes(plan: Plan, random: Random, _: float) -> Iterator[Fault]:
+    """Yield short power cuts that strike between two steps of a consensus round."""
+    for _ in range(random.choice((0, 0, 1, 3, 4))):
+        at_s = round(random.uniform(FAULTS_FROM_S, HEAL_S - 1), 3)
+        hosts = random.choice(((), (), (random.choice(plan.validators),)))
+        kind = Kind.POWER if hosts else Kind.BLACKOUT
+        yield Fault(at_s, at_s + 0.2, kind, hosts, trigger=random.choice(TRIGGERS))

@@ -31,7 +31,7 @@ class Outcome:
     height: int
     acknowledged: int
     recovery_s: float
-    """The time from the end of the faults until every honest host had a new block."""
+    """The time from the end of the faults until every healthy host had a new block."""
     disk_writes: dict[str, int]
 
 
@@ -68,7 +68,7 @@ def _outcome(
         verdict = verdict_of(world)
     finally:
         _end(loop)
-    resumed = [history.resumed_ms.get(h.name, 0) for h in world.honest]
+    resumed = [history.resumed_ms.get(h.name, 0) for h in world.healthy]
     return Outcome(
         plan=plan,
         verdict=verdict,
@@ -86,6 +86,7 @@ def _outcome(
 def _end(loop: VirtualLoop) -> None:
     """Cancel the remaining tasks and close the loop."""
     tasks = asyncio.all_tasks(loop)
+    loop.resume_all()
     for task in tasks:
         task.cancel()
     with contextlib.suppress(Deadlock):

@@ -1,23 +1,26 @@
 """A simulated network: hosts, links, clients and the injected faults.
 
 A simulation has two phases. In the first, the scheduled faults occur. In the second,
-all faults have ended except Byzantine behaviour and permanently missing links. The
-clients must then finish, and every honest host must finalize new blocks before a
-deadline.
+only Byzantine behaviour, missing links and the permanent faults outside a quorum
+remain. The clients must then finish, and every healthy host must finalize new blocks
+before a deadline.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import Context
+from dataclasses import replace
 from functools import lru_cache, partial
 from random import Random
 from typing import Any
 
 from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
 from chandlery.node.chain.validators import MessageCode, SigningDomain
-from chandlery.node.driver.ports import StorageFailed
+from chandlery.node.driver.heads import FinalBlock
+from chandlery.node.driver.ports import StorageFailed, WireMessage
 from chandlery.node.simulation.clients import Client, account_of, burst
-from chandlery.node.simulation.history import History
+from chandlery.node.simulation.history import CONSENSUS, History
 from chandlery.node.simulation.host import Host, SharedEnvironment
 from chandlery.node.simulation.machine.disk import Moment
 from chandlery.node.simulation.machine.keys import address_of
@@ -26,11 +29,20 @@ from chandlery.node.simulation.machine.ledger import (
     JOIN,
     LEAVE,
     Executions,
+    Processor,
     argument_of,
 )
 from chandlery.node.simulation.machine.network import Addresses, Wire
 from chandlery.node.simulation.machine.virtual_time import START_S, VirtualLoop
-from chandlery.node.simulation.plan import Fault, Kind, Plan, liars_survived
+from chandlery.node.simulation.plan import (
+    RESTORES,
+    SLOW_S,
+    Fault,
+    Kind,
+    Plan,
+    liars_survived,
+)
+from chandlery.node.storage.log_recovery import NodeFacts
 
 CHAIN_ID = 7_001
 OPERATOR, BURSTER, FIRST_CLIENT = 0, 1, 2
@@ -38,6 +50,10 @@ SHOPPING_AFTER_HEALING_S = 2.0
 SLACK_S = 6.0
 """Seconds added to the deadline by which the network must recover after the faults end.
 They allow for reconnects, sync timeouts and clock drift.
+"""
+RETURN_S = 30.0
+"""Seconds that a restored validator gets to poll its peers, to give up on false heights
+and to wait for the blocks that it must not sign.
 """
 MUTED_LOSS = 0.9
 TICK_S = 1.0
@@ -59,6 +75,7 @@ def consensus_of(size: int) -> ConsensusConfig:
         empty_block_period_ms=2_000,
         round_timeout_ms=1_000,
         min_validators=size,
+        max_block_bytes=32_768,
     )
 
 
@@ -78,12 +95,16 @@ def resume_bound_s(plan: Plan) -> float:
     """Return the seconds that the network may take to recover after the faults end.
 
     The result is f+1 times the longest round timeout, plus the time for one block, plus
-    SLACK_S.
+    SLACK_S. Slow work that is still in progress and restores add their own time.
     """
     config = consensus_of(plan.size)
     cap_s = config.round_timeout_ms * config.round_timeout_cap_factor / 1000
     block_s = (config.empty_block_period_ms + config.round_timeout_ms) / 1000
-    return (liars_survived(plan.size) + 1) * cap_s + block_s + SLACK_S
+    slow = [f for f in plan.faults if f.kind in SLOW_S and not f.is_permanent]
+    # A slow block is executed twice: up to the time limit, and then in full.
+    extra_s = sum(2 * fault.value for fault in slow)
+    extra_s += RETURN_S if plan.hosts_with(*RESTORES) else 0.0
+    return (liars_survived(plan.size) + 1) * cap_s + block_s + SLACK_S + extra_s
 
 
 class World:
@@ -122,6 +143,14 @@ class World:
             self._add(name, plan.rates[position], lies.get(name, ()))
         for name in plan.twins:
             self._add(name + "2", 1.0, ())
+        for name in plan.followers:
+            self._add(name, 1.0, ())
+        self._dishonest = (*plan.faulty, *plan.byzantine)
+        self._equip_hosts()
+        self._armed: list[Fault] = []
+        """The faults that wait for their trigger."""
+        self._dead: list[str] = []
+        self.wire.on_broadcast = self._on_broadcast
         self.clients = [
             Client(
                 account_of(FIRST_CLIENT + number),
@@ -145,19 +174,36 @@ class World:
     @property
     def honest(self) -> list[Host]:
         """The hosts that are not faulty, which must never sign conflicting messages."""
-        faulty = self.plan.faulty
-        return [h for h in self.hosts.values() if h.name[0] not in faulty]
+        return [h for h in self.hosts.values() if h.name[0] not in self._dishonest]
+
+    @property
+    def healthy(self) -> list[Host]:
+        """The honest hosts without a permanent fault, which must make progress."""
+        impaired = self.plan.impaired
+        return [host for host in self.honest if host.name not in impaired]
 
     def servers(self) -> list[Host]:
         """Return the honest hosts that are up, which the clients use."""
-        return [host for host in self.honest if host.is_up]
+        hosts = self.healthy if self.history.healed_ms else self.honest
+        return [host for host in hosts if host.is_up]
+
+    def silent_after_restore(self) -> list[str]:
+        """Return the restored validators that have signed nothing new since."""
+        silent = []
+        for name, at_ms in self.history.restored_ms.items():
+            own = [fact for fact in self.history.signed if fact.host == name]
+            before = {fact.message.signed for fact in own if fact.at_ms <= at_ms}
+            if all(fact.message.signed in before for fact in own):
+                silent.append(name)
+        return silent
 
     async def run(self) -> None:
         """Run the simulation: inject the faults, end them and wait for recovery."""
         await asyncio.gather(*map(self._revive, list(self.hosts.values())))
         self._spawn_clients()
         for fault in self.plan.faults:
-            self.loop.call_at(fault.at_s, self._begin, fault)
+            begin = self._armed.append if fault.trigger else self._begin
+            self.loop.call_at(fault.at_s, begin, fault)
         self.loop.call_later(TICK_S, self._tick)
         await self.before_healing()
         healed_s = self.loop.time()
@@ -195,6 +241,18 @@ class World:
         self.hosts[name] = host
         return host
 
+    def _equip_hosts(self) -> None:
+        """Set up the faults that must be in place before the nodes start."""
+        plan = self.plan
+        honest = [host.signer.address for host in self.honest]
+        for name in plan.hosts_with(Kind.FUZZ):
+            self.hosts[name].fuzz(self._random(f"fuzzer {name}"), honest)
+        for name in plan.hosts_with(Kind.SLOW_EXECUTION):
+            self.hosts[name].processor = Processor()
+        self.wire.rushing += plan.hosts_with(Kind.RUSH)
+        if any(fault.kind is Kind.UNBANNABLE for fault in plan.faults):
+            self.wire.unbannable += map(address_of, plan.byzantine)
+
     def _tick(self) -> None:
         for host in self.hosts.values():
             host.tick()
@@ -209,14 +267,35 @@ class World:
 
     # --- faults ---
 
+    def _on_broadcast(self, sender: str, message: WireMessage) -> None:
+        """Begin the faults that this message triggers, before it is delivered."""
+        if not self._armed or not isinstance(message, CONSENSUS):
+            return
+        now_s, kind = self.loop.time(), message.signed.payload.code.name
+        for fault in [f for f in self._armed if f.trigger == kind]:
+            if not fault.hosts or sender in fault.hosts:
+                self._armed.remove(fault)
+                moved = replace(fault, until_s=fault.until_s + now_s - fault.at_s)
+                if fault.is_permanent or moved.until_s < self.plan.heal_s:
+                    self.loop.call_soon(self._begin, moved, context=Context())
+
     def _begin(self, fault: Fault) -> None:
         self.history.note("", f"fault: {fault.kind} {','.join(fault.hosts)}")
+        self._inject(fault)
+        if not fault.is_permanent:
+            self.loop.call_at(fault.until_s, self._end, fault)
+        elif fault.kind is Kind.KILL:
+            self._dead += fault.hosts
+
+    def _inject(self, fault: Fault) -> None:
         match fault.kind:
             case Kind.KILL | Kind.POWER | Kind.RECOVER:
                 self.hosts[fault.hosts[0]].crash(fault.kind is Kind.POWER, fault.kind)
             case Kind.LOST_LOG | Kind.FOREIGN_LOG | Kind.OLD_LOG:
                 self.hosts[fault.hosts[0]].crash(True, fault.kind)
-            case Kind.BLACKOUT | Kind.WIPE:
+            case kind if kind in RESTORES:
+                self.hosts[fault.hosts[0]].crash(True, fault.kind)
+            case Kind.BLACKOUT | Kind.WIPE | Kind.RESTORE_ALL:
                 self._stop_all(True, fault.kind)
             case Kind.PAUSE:
                 self.loop.pause(fault.hosts[0])
@@ -260,7 +339,6 @@ class World:
                 self._begin_burst(int(fault.value))
             case _:
                 self._disturb(fault, 1)
-        self.loop.call_at(fault.until_s, self._end, fault)
 
     def _end(self, fault: Fault) -> None:
         match fault.kind:
@@ -283,6 +361,10 @@ class World:
                 host.crash(False, fault.kind)
                 host.recover_log(None)
                 self._revive(host)
+            case kind if kind in RESTORES:
+                self._restore(fault)
+            case Kind.RESTORE_ALL:
+                self._restore_all(fault)
             case Kind.PAUSE:
                 self.loop.resume(fault.hosts[0])
             case Kind.FULL:
@@ -292,6 +374,37 @@ class World:
                     self.hosts[name].clock.ahead_s -= int(fault.value)
             case _ if fault.kind not in LASTING:
                 self._disturb(fault, -1)
+
+    def _snapshot(self, share: float) -> Sequence[FinalBlock]:
+        """Return the first part of the longest chain."""
+        chain = max((host.store.finals for host in self.hosts.values()), key=len)
+        return chain[: math.ceil(len(chain) * share)]
+
+    def _restore(self, fault: Fault) -> None:
+        """Repair one validator's storage, and start the validator again."""
+        host = self.hosts[fault.hosts[0]]
+        host.crash(True, fault.kind)
+        if fault.kind is Kind.LOST_DISK:
+            host.place_log(None)
+        if fault.kind is Kind.RESTORE:
+            host.restore(self._snapshot(fault.value))
+        else:
+            host.lose_blocks()
+        self.history.restored_ms[host.name] = self.loop.now_ms
+        self._revive(host)
+
+    def _restore_all(self, fault: Fault) -> None:
+        """Restore every honest host, and let it sign above the newest block."""
+        self._stop_all(True, fault.kind)
+        snapshot = self._snapshot(fault.value)
+        newest = max(host.height for host in self.hosts.values())
+        for host in self.honest:
+            host.restore(snapshot)
+            host.repairs.recover(newest, self._facts())
+        self._revive_all()
+
+    def _facts(self) -> list[NodeFacts]:
+        return [host.repairs.facts() for host in self.hosts.values()]
 
     def _other_log(self, fault: Fault) -> bytes | None:
         """Return the content with which `fault` overwrites a host's log of signed
@@ -312,10 +425,10 @@ class World:
             self._stop_all(False, "all operators stop their nodes")
             newest = max(host.height for host in self.hosts.values())
             for name in self.plan.wiped:
-                self.hosts[name].recover_log(newest)
+                self.hosts[name].recover_log(newest, self._facts())
 
     def _disturb(self, fault: Fault, sign: int) -> None:
-        """Start (+1) or stop (-1) a network fault."""
+        """Start (+1) or stop (-1) a network fault or a slowdown."""
         wire = self.wire
         match fault.kind:
             case Kind.SPLIT:
@@ -332,6 +445,18 @@ class World:
                 self._cut(fault, fault.hosts[0], fault.hosts[1], sign)
             case Kind.ONE_WAY if fault.hosts:
                 wire.vanish(fault.hosts[0], fault.hosts[1], sign)
+            case Kind.DEAF | Kind.UNHEARD:
+                for other in self._apart.setdefault(fault, list(self.hosts)):
+                    if fault.kind is Kind.DEAF:
+                        wire.vanish(other, fault.hosts[0], sign)
+                    else:
+                        wire.vanish(fault.hosts[0], other, sign)
+            case Kind.SLOW_DISK:
+                self.hosts[fault.hosts[0]].disk.slow_s = max(0.0, sign * fault.value)
+            case Kind.SLOW_EXECUTION:
+                processor = self.hosts[fault.hosts[0]].processor
+                assert processor is not None
+                processor.slow_s = max(0.0, sign * fault.value)
             case Kind.LOSS:
                 wire.loss = max(0.0, round(wire.loss + sign * fault.value, 6))
             case Kind.MUTE:
@@ -371,7 +496,7 @@ class World:
             self._spawn(work)
 
     async def _heal(self) -> None:
-        """End all faults and restart crashed hosts."""
+        """End the temporary faults and restart crashed hosts."""
         # Let faults scheduled to end at this exact time finish first.
         await asyncio.sleep(0.001)
         self.history.note("", "healed")
@@ -381,6 +506,11 @@ class World:
             host.disk.is_full, host.disk.failing_syncs = False, 0
             host.disk.cut_at = None
             self.loop.resume(host.name)
+        untriggered, self._armed = self._armed, []
+        for fault in self.plan.faults:
+            was_undone = fault.kind in (Kind.PAUSE, Kind.FULL)
+            if fault.is_permanent and (was_undone or fault in untriggered):
+                self._begin(fault)
         self._revive_all()
 
     def _stop_all(self, is_power_cut: bool, why: str) -> None:
@@ -404,7 +534,11 @@ class World:
                 self._revive(host)
 
     def _revive(self, host: Host) -> asyncio.Task[None]:
-        return self._spawn(host.start(), host.context)
+        return self._spawn(self._start(host), host.context)
+
+    async def _start(self, host: Host) -> None:
+        if host.name not in self._dead:
+            await host.start()
 
     def _spawn(
         self, work: Coroutine[Any, Any, None], context: Context | None = None
@@ -432,17 +566,19 @@ class World:
     def _is_settled(self) -> bool:
         """Return whether the simulation can end.
 
-        All clients must be done. The honest hosts must have finalized a new block, be
+        All clients must be done. The healthy hosts must have finalized a new block, be
         connected, and be within one block of each other.
         """
         self._note_resumed()
         clients = (*self.clients, self.operator)
         if any(client.pending is not None or client.queue for client in clients):
             return False
-        up = [host for host in self.honest if not host.refused]
+        if self.silent_after_restore():
+            return False
+        up = [host for host in self.healthy if not host.refused]
         if not all(host.name in self.history.resumed_ms for host in up):
             return False
         if self.wire.lost_links(host.name for host in self.honest):
             return False
         heights = [h.driver.head.header.number if h.driver else 0 for h in up]
-        return max(heights) - min(heights) <= 1
+        return max(heights, default=0) - min(heights, default=0) <= 1

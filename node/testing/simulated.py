@@ -11,7 +11,15 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from chandlery.node.simulation.machine.keys import NAMES
-from chandlery.node.simulation.plan import HEAL_S, Fault, Kind, Lie, Plan, plan_of
+from chandlery.node.simulation.plan import (
+    HEAL_S,
+    Fault,
+    Kind,
+    Lie,
+    Plan,
+    base_plan,
+    plan_of,
+)
 from chandlery.node.simulation.run import Outcome, simulate
 
 DEFAULT_VALIDATORS = 4
@@ -37,10 +45,10 @@ class QbftSimulation:
         if not 1 <= validators < len(NAMES):
             raise TypeError(f"validators: 1 to {len(NAMES) - 1}, not {validators}")
         self.seed = random.randrange(2**32) if seed is None else seed
-        drawn = plan_of(self.seed, validators)
+        base = base_plan(self.seed, validators)
         self._is_drawn = False
-        self._drawn = drawn
-        self.plan: Plan = replace(drawn, spare="", liars=(), twins=(), faults=())
+        self._drawn = plan_of(self.seed, validators)
+        self.plan: Plan = replace(base, spare="", liars=(), twins=(), faults=())
         self.outcome: Outcome | None = None
 
     # -- faults

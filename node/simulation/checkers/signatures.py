@@ -79,7 +79,8 @@ def durability(signed: Sequence[FirstSent]) -> Iterator[str]:
     """Check that hosts write to disk before they send a consensus message.
 
     Every message must be in the safety log, the on-disk record of what the host has
-    signed. For a COMMIT, the block's body must be stored too.
+    signed. For a COMMIT, the block's body must be stored too. At every message, the
+    log must yield the lock that the host holds in memory.
     """
     for fact in signed:
         payload = fact.message.signed.payload
@@ -88,6 +89,8 @@ def durability(signed: Sequence[FirstSent]) -> Iterator[str]:
             yield (f"durability: {place} was sent before its safety record was on disk")
         if not fact.has_body:
             yield (f"durability: {place} was sent before its block's body was on disk")
+        if not fact.is_lock_durable:
+            yield f"lock: a restart after {place} would restore a different lock"
 
 
 def rounds(signed: Sequence[FirstSent]) -> Iterator[str]:

@@ -4,9 +4,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from chandlery.node.chain.validators import SigningDomain
+from chandlery.node.driver.signatures import TooManyLost
 from chandlery.node.simulation.checkers import agreement, signatures
 from chandlery.node.simulation.checkers.evidence import true_evidence, whole_evidence
 from chandlery.node.simulation.history import History
+from chandlery.node.simulation.machine.disk import DISK_NAME
 from chandlery.node.simulation.world import World, resume_bound_s
 
 MAX_FINDINGS = 12
@@ -53,6 +55,9 @@ def _findings(world: World) -> Iterator[str]:
     yield from signatures.proposals(signed, chain)
     yield from signatures.prepares(history, signed, chain)
     yield from evidence(world)
+    yield from endings(history, honest, world.plan.wiped)
+    yield from signing_bans(world)
+    yield from penalties(history, honest)
     yield from liveness(world)
     yield from settings(world)
     for block in history.ahead:
@@ -63,20 +68,21 @@ def _findings(world: World) -> Iterator[str]:
         yield f"rounds: {lag}"
     for lost in history.untraced:
         yield f"trace: a transaction left the pool of {lost} without a reason"
-    yield from endings(history, honest, world.plan.wiped)
     for failure in world.loop.failures:
         yield f"internal error: {failure}"
 
 
 def liveness(world: World) -> Iterator[str]:
-    """Check that after the faults end, every honest host finalizes a block in time and
-    every client's transactions complete.
+    """Check that after the temporary faults end, every healthy host finalizes a block
+    in time, restored validators sign again, and every client's transactions complete.
     """
     history, bound_s = world.history, resume_bound_s(world.plan)
-    for host in world.honest:
+    for host in world.healthy:
         resumed_ms = history.resumed_ms.get(host.name)
         if resumed_ms is None:
             yield (f"liveness: {host.name} finalized no block in {bound_s:g} s")
+    for name in world.silent_after_restore():
+        yield f"liveness: {name} was restored and did not sign again in {bound_s:g} s"
     for pair in world.wire.lost_links(host.name for host in world.honest):
         yield f"addresses: {pair} have not found each other again"
     for client in history.unfinished:
@@ -104,7 +110,23 @@ def evidence(world: World) -> Iterator[str]:
     for host in world.honest:
         kept = tuple(host.store.evidence())
         yield from true_evidence(host.name, kept, domain, guilty)
-        yield from whole_evidence(world.history, host.name, kept)
+        # A host with a permanent fault may never complete the write.
+        if host in world.healthy:
+            yield from whole_evidence(world.history, host.name, kept)
+
+
+def penalties(history: History, honest: list[str]) -> Iterator[str]:
+    """Check that no honest node penalizes another."""
+    for found in history.penalties:
+        if found.host in honest and found.peer in honest:
+            yield f"penalty: {found.host} penalized honest {found.peer}: {found.reason}"
+
+
+def signing_bans(world: World) -> Iterator[str]:
+    """Check that no honest validator with an intact safety log stops signing."""
+    for host in world.honest:
+        if host.name in world.history.signing_bans and host.has_original_log:
+            yield f"halt: {host.name} stopped signing although its safety log is intact"
 
 
 def endings(
@@ -112,11 +134,14 @@ def endings(
 ) -> Iterator[str]:
     """Check that honest nodes exit only for a legitimate reason.
 
-    A node may exit after a disk failure. It may also exit if the simulation deleted its
-    safety log, the on-disk record of its signed messages.
+    A node may exit after an injected disk failure. It may also exit if the simulation
+    deleted the safety logs of more than f validators, including its own.
     """
     for ended in history.ended:
         code = getattr(ended.error, "exit_code", None)
-        is_right = code == 4 or (code == 3 and ended.host in wiped)
-        if ended.host in honest and not is_right:
+        is_right = (code == 4 and DISK_NAME in str(ended.error)) or (
+            isinstance(ended.error, TooManyLost) and ended.host in wiped
+        )
+        # An error without an exit code is a bug, even on a faulty host.
+        if (ended.host in honest or code is None) and not is_right:
             yield (f"ending: {ended.host} exited unexpectedly: {ended.error!r}")

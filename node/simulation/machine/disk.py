@@ -10,7 +10,7 @@ cuts the power before, during or after the durable write with a given number.
 """
 
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from os import O_CREAT, O_EXCL, O_TRUNC
@@ -21,9 +21,13 @@ from chandlery.node.consensus.messages import Evidence
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import DiskFull, StorageFailed
 from chandlery.node.primitives.types import Hash32
+from chandlery.node.storage.block_store import SqliteBlockStore
 from chandlery.node.storage.memory import MemoryBlockStore
 
 SECTOR_BYTES = 512
+DISK_NAME = "the simulated disk"
+"""The words by which the checks recognize an injected disk error."""
+SYNC_FAILURE, NO_SPACE = f"{DISK_NAME} failed to sync", f"no room on {DISK_NAME}"
 
 
 class PowerLost(BaseException):
@@ -67,6 +71,8 @@ class Disk:
         self._open: dict[int, Inode] = {}
         self._next = 3
         self.is_full = False
+        self.slow_s = 0.0
+        """Maximum extra latency of a write."""
         self.failing_syncs = 0
         """Number of upcoming fsyncs or block store commits that will fail with an
         error.
@@ -87,13 +93,13 @@ class Disk:
         """
         self._check()
         if self.is_full:
-            raise DiskFull("no room on the simulated disk")
+            raise DiskFull(NO_SPACE)
         moment = self._moment()
         if self.failing_syncs:
             self.failing_syncs -= 1
             if self._random.random() < 0.5:
                 apply()
-            raise StorageFailed("the simulated disk failed to sync")
+            raise StorageFailed(SYNC_FAILURE)
         if moment is Moment.BEFORE:
             self._cut()
         if moment is not Moment.AT or self._random.random() < 0.5:
@@ -108,7 +114,7 @@ class Disk:
         moment = self._moment()
         if self.failing_syncs:
             self.failing_syncs -= 1
-            raise OSError(errno.EIO, "the simulated disk failed to sync")
+            raise OSError(errno.EIO, SYNC_FAILURE)
         if moment in (Moment.BEFORE, Moment.AT):
             self._cut()
         for write in inode.unsynced:
@@ -164,7 +170,7 @@ class Disk:
         _apply(inode.cached, at, raw)
         inode.unsynced.append((at, raw))
         if self.is_full:
-            raise OSError(errno.ENOSPC, "no room on the simulated disk")
+            raise OSError(errno.ENOSPC, NO_SPACE)
         return len(raw)
 
     def truncate(self, file: int, length: int) -> None:
@@ -337,8 +343,41 @@ class SimulatedBlockStore(MemoryBlockStore):
         """Return the height of the last block in the on-disk transaction index."""
         return self._written
 
+    @property
+    def finals(self) -> Sequence[FinalBlock]:
+        """The stored blocks, from block 1 on."""
+        return self._finals
+
+    @property
+    def prepared(self) -> frozenset[Hash32]:
+        """The hashes of the stored blocks that are prepared but not final."""
+        return frozenset(self._bodies)
+
+    def save_to(self, real: SqliteBlockStore) -> None:
+        """Write the blocks, prepared blocks and evidence to an empty real store."""
+        real.append_verified(self._finals)
+        for digest, (height, block) in self._bodies.items():
+            real.put_body(height, digest, block)
+        for evidence in self._evidence:
+            real.put_evidence(evidence)
+
+    def load_from(self, real: SqliteBlockStore, added: Sequence[FinalBlock]) -> None:
+        """Keep exactly what `real` holds, of this store and of the chain `added`."""
+        bodies, height = self._bodies, len(self._finals)
+        chain = [*self._finals, *added[height:]]
+        MemoryBlockStore.__init__(self, real.identity)
+        self._written = 0
+        for final in chain:
+            if real.height_of(final.header.digest) is not None:
+                MemoryBlockStore.append(self, final)
+        for final in self._finals[height:]:
+            self.on_final(final)
+        self._bodies = {d: body for d, body in bodies.items() if real.body(d)}
+        self._evidence = list(real.evidence())
+
     def copy_from(self, other: "SimulatedBlockStore") -> None:
         """Become a copy of another store's files."""
+        self.identity = other.identity
         self._finals, self._heights = list(other._finals), dict(other._heights)
         self._sets, self._locations = dict(other._sets), dict(other._locations)
         self._bodies, self._evidence = dict(other._bodies), list(other._evidence)

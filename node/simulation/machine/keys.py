@@ -11,6 +11,8 @@ from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, Hash32, Signature
 
 NAMES = "ABCDEFGHIJKLMNOPQRSTUV"
+FOLLOWERS = ("X", "Y")
+"""The names of hosts that never become validators."""
 SECRET = b"simulated signatures"
 
 
@@ -18,10 +20,10 @@ def address_of(name: str) -> Address:
     """Return a host's validator address. Hosts "A" and "A2" share one key, so they have
     the same address.
     """
-    return Address(bytes([0xA0 + NAMES.index(name[0])]) * 20)
+    return Address(bytes([0xA0 + ord(name[0]) - ord("A")]) * 20)
 
 
-NAMED = {address_of(name): name for name in NAMES}
+NAMED = {address_of(name): name for name in (*NAMES, *FOLLOWERS)}
 
 
 def name_of(address: Address) -> str:
@@ -50,8 +52,13 @@ class SimulatedVerifier:
     """A `node.chain.validators.Verifier` for the signatures of SimulatedSigner."""
 
     def recover(self, digest: Hash32, signature: bytes) -> Address:
-        """Return the address that signed `digest`. Raises SignatureError."""
+        """Return the address that signed `digest`. Raises SignatureError.
+
+        As with ECDSA, a signature of another digest yields an unrelated address.
+        """
+        if signature[64:] != b"\0":
+            raise SignatureError("not a signature")
         author = Address(bytes(signature[:20]))
-        if signature[20:] != _seal(author, digest) + b"\0":
-            raise SignatureError("not a signature of this digest")
+        if signature[20:64] != _seal(author, digest):
+            return Address(blake2b(digest + signature, digest_size=20).digest())
         return author

@@ -14,18 +14,20 @@ block on the same state always gives the same result.
 
 A transaction has this layout:
 
-    b"\x02" | sender (20) | nonce (8) | kind (1) | argument (20) | amount (8)
+    b"\x02" | sender (20) | nonce (8) | kind (1) | argument (20) | amount (8) | CRC (4)
 
 There are four kinds. PAY transfers the amount. JOIN and LEAVE add or remove one
 validator, at most once per block and never below the genesis's `min_validators`. CHANGE
-switches the chain to one of SETTINGS after NOTICE blocks. Transactions are unsigned,
-because no simulated client forges any.
+switches the chain to one of SETTINGS after NOTICE blocks. The checksum stands in for a
+signature: a transaction that a Byzantine node has altered is invalid.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from hashlib import blake2b
 from typing import Any, NamedTuple
+from zlib import crc32
 
 from chandlery.node.chain.block import Block, Header, bits_of
 from chandlery.node.chain.changes import CHANGES_CONTRACT, Change
@@ -42,6 +44,7 @@ from chandlery.node.execution.executor import (
     BuiltBlock,
     ErrorKind,
     Executed,
+    ExecutionTimeout,
     ExecutorFailed,
     TxError,
     UnknownState,
@@ -130,8 +133,9 @@ class View:
 
 
 PAY, JOIN, LEAVE, CHANGE = 0, 1, 2, 3
-TRANSACTION_BYTES = 58
+TRANSACTION_BYTES = 62
 GAS = 21_000
+RECEIPT = b"\xc0"
 FEE_WEI = 10**12
 KEPT_STATES = 8
 KEPT_EXECUTIONS = 64
@@ -148,7 +152,11 @@ def transaction(
 ) -> bytes:
     """Encode a transaction in the simulation's simplified format."""
     head = b"\x02" + sender + nonce.to_bytes(8, "big") + bytes([kind])
-    return head + argument + amount.to_bytes(8, "big")
+    return _with_checksum(head + argument + amount.to_bytes(8, "big"))
+
+
+def _with_checksum(content: bytes) -> bytes:
+    return content + crc32(content).to_bytes(4, "big")
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +222,34 @@ class Executions:
             del self._found[next(iter(self._found))]
 
 
+@dataclass(slots=True)
+class Processor:
+    """The virtual time that one host needs to execute blocks.
+
+    A block that the host first executes while `slow_s` is set takes that long every
+    time, like a block that is too heavy for the machine.
+    """
+
+    slow_s: float = 0.0
+    _costs_s: dict[bytes, float] = field(default_factory=dict)
+    _spent_s: float = 0.0
+
+    def charge(self, block: bytes, limit_ms: int | None) -> None:
+        """Account for one execution of `block`. Raises ExecutionTimeout."""
+        if self.slow_s:
+            self._costs_s.setdefault(block, self.slow_s)
+        cost_s = self._costs_s.get(block, 0.0)
+        if limit_ms is not None and cost_s * 1000 > limit_ms:
+            self._spent_s += limit_ms / 1000
+            raise ExecutionTimeout(f"not executed within {limit_ms} ms")
+        self._spent_s += cost_s
+
+    def take_spent_s(self) -> float:
+        """Return the time charged since the previous call."""
+        spent_s, self._spent_s = self._spent_s, 0.0
+        return spent_s
+
+
 class Ledger:
     """One node's simulated transaction executor, which replaces the EVM."""
 
@@ -236,6 +272,7 @@ class Ledger:
         self._states = {state.digest: state for state in disk.states}
         self._newest = disk.states[-1]
         self._pending: dict[Hash32, Execution] = {}
+        self.processor = Processor()
         self.on_commit: Callable[[Hash32], None] = _ignore
         """Called with the hash of every block whose state is committed."""
 
@@ -280,10 +317,16 @@ class Ledger:
         sealed = _seal(parent, env, applied, chosen)
         block = sealed.encode()
         self._shared.keep(block, _execution(state, sealed, applied))
-        return BuiltBlock(block, self.execute(block), tuple(included), ())
+        return BuiltBlock(block, self._pending_result(block), tuple(included), ())
 
     def execute(self, block: bytes, time_ms: int | None = None) -> Executed:
-        """Execute a block on its parent's committed state. Raises BlockInvalid."""
+        """Execute a block on its parent's committed state. Raises BlockInvalid or
+        ExecutionTimeout.
+        """
+        self.processor.charge(block, time_ms)
+        return self._pending_result(block)
+
+    def _pending_result(self, block: bytes) -> Executed:
         found = self._shared.get(block)
         if found is None or self._states.get(found.parent_hash) != found.parent:
             decoded = Block.decode(block)
@@ -415,7 +458,7 @@ def _seal(
         coinbase=env.coinbase,
         state_root=applied.root,
         transactions_root=list_root(raws),
-        receipts_root=_receipts_root(raws),
+        receipts_root=_receipts_root(len(raws)),
         logs_bloom=_bloom(raws),
         number=env.number,
         gas_limit=env.gas_limit,
@@ -436,7 +479,7 @@ def _execution(parent: State, block: Block, applied: Applied) -> Execution:
     executed = Executed(
         digest=header.digest,
         state_root=applied.root,
-        receipts=(b"\xc0",) * count,
+        receipts=(RECEIPT,) * count,
         gas_used=(GAS,) * count,
         created=(b"",) * count,
         validators=applied.validators,
@@ -447,7 +490,7 @@ def _execution(parent: State, block: Block, applied: Applied) -> Execution:
 
 def _info(raw: bytes) -> TxInfo | TxError:
     digest = keccak256(raw)
-    if len(raw) != TRANSACTION_BYTES or raw[0] != 2:
+    if len(raw) != TRANSACTION_BYTES or raw != _with_checksum(raw[:-4]):
         return TxError(digest, ErrorKind.MALFORMED, "not a transaction of the ledger")
     sender, nonce = Address(raw[1:21]), int.from_bytes(raw[21:29], "big")
     _, _, amount = _content(raw)
@@ -460,9 +503,9 @@ def _content(raw: bytes) -> tuple[int, Address, int]:
     return raw[29], Address(raw[30:50]), int.from_bytes(raw[50:58], "big")
 
 
-def _receipts_root(raws: Sequence[bytes]) -> Hash32:
-    size = len(raws).to_bytes(4, "big")
-    return Hash32(blake2b(size, digest_size=32).digest())
+@cache
+def _receipts_root(count: int) -> Hash32:
+    return list_root((RECEIPT,) * count)
 
 
 def _check(header: Header, executed: Executed, raws: Sequence[bytes]) -> None:
@@ -471,7 +514,7 @@ def _check(header: Header, executed: Executed, raws: Sequence[bytes]) -> None:
         raise BlockInvalid("transactions root")
     if header.gas_used != GAS * len(raws):
         raise BlockInvalid("gas used")
-    if header.receipts_root != _receipts_root(raws):
+    if header.receipts_root != _receipts_root(len(raws)):
         raise BlockInvalid("receipts root")
     if header.logs_bloom != _bloom(raws):
         raise BlockInvalid("logs bloom")

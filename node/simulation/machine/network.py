@@ -1,15 +1,14 @@
 """The simulated network: delay, loss, duplication, reordering and partitions.
 
-A `Port` is one host's `node.driver.ports.Network`. Consensus messages are encoded and
-decoded once, so a message that the codec rejects never arrives. Without faults,
-messages between two hosts keep their order, as on a TCP connection. A link failure is
-either noticed by both ends (the connection breaks) or by neither (messages are silently
-lost).
+A `Port` is one host's `node.driver.ports.Network`. Messages pass through the real frame
+codec, and penalties and bans through the real `PeerAdmission`. Without faults, messages
+between two hosts keep their order, as on a TCP connection. A link failure is either
+noticed by both ends (the connection breaks) or by neither (messages are silently lost).
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import Context
-from functools import partial
+from functools import lru_cache, partial
 from itertools import combinations
 from random import Random
 from typing import Protocol
@@ -18,10 +17,10 @@ from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.consensus import codec
 from chandlery.node.consensus.messages import Message, ProposalMessage
 from chandlery.node.driver.ports import Inbox, PeerInfo, WireMessage
-from chandlery.node.gossip.messages import RECORDS_SINCE, NodeRecords
+from chandlery.node.gossip.messages import NodeRecords
 from chandlery.node.gossip.records import AddressBook, RecordKind
 from chandlery.node.primitives.types import Address
-from chandlery.node.simulation.history import CONSENSUS, History, describe
+from chandlery.node.simulation.history import CONSENSUS, History, Penalty, describe
 from chandlery.node.simulation.machine.keys import (
     NAMES,
     SimulatedVerifier,
@@ -29,6 +28,10 @@ from chandlery.node.simulation.machine.keys import (
     name_of,
 )
 from chandlery.node.simulation.machine.virtual_time import VirtualLoop
+from chandlery.node.transport import frames
+from chandlery.node.transport.admission import PeerAdmission
+from chandlery.node.transport.handshake import NEWEST_WIRE
+from chandlery.node.transport.rate_limits import BAN_MS, FRAME_PENALTY, REPORT_PENALTY
 
 MIN_DELAY_S, SPREAD_S = 0.002, 0.028
 NEAR_SPREAD_S = 0.008
@@ -37,6 +40,23 @@ REMEMBERED = 256
 """Maximum number of entries in the message encoding and decoding caches. Caching helps
 because the same message is often sent several times.
 """
+RUSHED_DELAY_S = 0.0005
+REDIAL_S = 0.5
+
+
+@lru_cache(maxsize=REMEMBERED)
+def _decode_frame(frame: bytes, domain: SigningDomain) -> WireMessage:
+    def consensus(raw: bytes) -> tuple[Message, int]:
+        return codec.decode_message(raw, domain, SimulatedVerifier()), 0
+
+    [received] = frames.decode(frame, consensus)
+    assert received.message is not None
+    return received.message
+
+
+def decoded(message: WireMessage, domain: SigningDomain) -> WireMessage:
+    """Return `message` as its receiver decodes it. Raises FrameError."""
+    return _decode_frame(frames.encode(message), domain)
 
 
 class Corruption(Protocol):
@@ -45,6 +65,18 @@ class Corruption(Protocol):
     def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]: ...
 
     def incoming(self, peer: Address, message: WireMessage) -> None: ...
+
+
+class Interceptor(Protocol):
+    """Controls all traffic of a Byzantine node (`node.simulation.fuzzer.Fuzzer`)."""
+
+    def outgoing(self, peer: Address, message: WireMessage) -> list[WireMessage]: ...
+
+    def forwarded(
+        self, peer: Address, message: WireMessage
+    ) -> list[tuple[Address, WireMessage]]: ...
+
+    def screened(self, message: WireMessage) -> WireMessage | None: ...
 
 
 class Witness(Protocol):
@@ -70,11 +102,16 @@ class Wire:
         self._domain = domain
         self._history = history
         self._last_s: dict[tuple[str, str], float] = {}
-        self._encoded: dict[int, tuple[Message, bytes]] = {}
+        self._encoded: dict[int, tuple[WireMessage, bytes]] = {}
         """A cache of encoded messages, keyed by `id(message)`. A retransmission reuses
         the same message object, so it hits the cache.
         """
-        self._decoded: dict[bytes, WireMessage] = {}
+        self.on_broadcast: Callable[[str, WireMessage], None] | None = None
+        """Called with the sender's name for every broadcast."""
+        self.rushing: list[str] = []
+        """The hosts whose links are faster than all others and lose nothing."""
+        self.unbannable: list[Address] = []
+        """The Byzantine nodes that are never disconnected for misbehaviour."""
         self.ports: dict[str, Port] = {}
         self.loss = 0.0
         self.repeat = 0.0
@@ -120,12 +157,23 @@ class Wire:
         """Connect two hosts, unless a fault blocks their link or they share a key."""
         if one.address == other.address or self.severed.get((one.name, other.name)):
             return
+        if one.has_banned(other.address) or other.has_banned(one.address):
+            return
         if other.name not in one.links and self._find(one, other):
             one.links[other.name] = other
             other.links[one.name] = one
             for near, far in ((one, other), (other, one)):
                 delay_s = self._delay_s()
                 self._loop.call_later(delay_s, near.greet, far, context=near.context)
+
+    def disconnect(self, port: "Port", peer: Address, redial_s: float) -> None:
+        """Close a host's connections to `peer`, and dial again after `redial_s`."""
+        for other in port.links_to(peer):
+            del port.links[other.name]
+            other.forget(port)
+            # The real transport also notifies the node before it returns.
+            port.on_broken(peer)
+        self._loop.call_later(redial_s, self.dial, context=Context())
 
     def _find(self, one: "Port", other: "Port") -> bool:
         """Return whether either host can dial the other, and record which one did."""
@@ -233,7 +281,12 @@ class Wire:
         )
         for target in targets:
             link = (name, target.name)
-            if (vanishing and vanishing.get(link)) or random() < loss:
+            if vanishing and vanishing.get(link):
+                continue
+            if name in self.rushing or target.name in self.rushing:
+                ring(now_s + RUSHED_DELAY_S, partial(target.arrive, source, message))
+                continue
+            if random() < loss:
                 continue
             for _ in range(2 if random() < repeat else 1):
                 delay_s = MIN_DELAY_S + spread_s * random()
@@ -270,29 +323,22 @@ class Wire:
             return max(self.loss, *losses) if losses else self.loss
         return self.loss
 
-    def passed(self, source: str, message: WireMessage) -> WireMessage | None:
-        """Encode and decode a consensus message, as a real network would.
-
-        Return None if decoding rejects it. Other messages are returned unchanged.
-        """
-        if not isinstance(message, CONSENSUS):
-            return message
-        raw = self._bytes_of(message)
-        self._history.note_bytes(raw)
-        known = self._decoded.get(raw)
-        if known is not None:
-            return known
+    def transmit(
+        self, source: "Port", targets: list["Port"], message: WireMessage
+    ) -> None:
+        """Encode, decode and carry a message. The targets reject a malformed one."""
+        frame = self._bytes_of(message)
+        self._history.note_bytes(frame)
         try:
-            decoded = codec.decode_message(raw, self._domain, SimulatedVerifier())
-        except codec.MessageInvalid as error:
-            self._history.note(source, f"refused by the codec: {error}")
-            return None
-        if len(self._decoded) >= REMEMBERED:
-            del self._decoded[next(iter(self._decoded))]
-        self._decoded[raw] = decoded
-        return decoded
+            received = _decode_frame(frame, self._domain)
+        except frames.FrameError as error:
+            for target in targets:
+                reject = partial(target.reject, source, str(error))
+                self._loop.call_later(MIN_DELAY_S, reject, context=target.context)
+        else:
+            self.carry(source, targets, received)
 
-    def _bytes_of(self, message: Message) -> bytes:
+    def _bytes_of(self, message: WireMessage) -> bytes:
         known = self._encoded.get(id(message))
         # The cache holds a reference to each message, so Python cannot reuse a cached
         # message's `id` for another object.
@@ -300,7 +346,7 @@ class Wire:
             return known[1]
         if len(self._encoded) >= REMEMBERED:
             del self._encoded[next(iter(self._encoded))]
-        raw = codec.encode_message(message)
+        raw = frames.encode(message)
         self._encoded[id(message)] = message, raw
         return raw
 
@@ -334,6 +380,10 @@ class Port:
         self.inbox: Inbox | None = None
         self.witness: Witness | None = None
         self.liar: Corruption | None = None
+        self.fuzzer: Interceptor | None = None
+        self.heights: dict[Address, int] = {}
+        """The height that each connected peer claims."""
+        self._admission = PeerAdmission((), is_open=True)
         self._wire = wire
         self._history = history
 
@@ -346,8 +396,7 @@ class Port:
         if self.witness:
             self.witness.on_sent(message)
         self._history.note(self.name, f"-> {name_of(peer)} {describe(message)}")
-        targets = [port for port in self.links.values() if port.address == peer]
-        self._emit(targets, message)
+        self._emit(self.links_to(peer), message)
 
     def broadcast(self, message: WireMessage) -> None:
         """Send a message to every connected host."""
@@ -356,6 +405,8 @@ class Port:
         if self.witness:
             self.witness.on_sent(message)
         self._history.note(self.name, f"-> all {describe(message)}")
+        if self._wire.on_broadcast:
+            self._wire.on_broadcast(self.name, message)
         self._emit(list(self.links.values()), message)
 
     def peers(self) -> list[PeerInfo]:
@@ -365,18 +416,49 @@ class Port:
             return list({port.address: info(self, port) for port in links}.values())
         addresses = dict.fromkeys(port.address for port in self.links.values())
         trip_ms = self._wire.round_trip_ms
-        return [PeerInfo(address, "", False, 0, 0, trip_ms) for address in addresses]
+        return [
+            PeerInfo(
+                address, "", False, self.heights.get(address, 0), NEWEST_WIRE, trip_ms
+            )
+            for address in addresses
+        ]
 
     def report(self, peer: Address, reason: str) -> None:
-        """Log a peer's misbehaviour. Simulations never ban peers."""
-        self._history.note(self.name, f"blames {name_of(peer)}: {reason}")
+        """Penalize a peer for misbehaviour, which may get the peer banned."""
+        self._penalize(peer, REPORT_PENALTY, reason)
 
     def admit(self, validators: Sequence[Address]) -> None:
         """Log the new validator set. Simulations accept connections from any host."""
+        self._admission.set_members(validators)
         names = "".join(name_of(validator) for validator in validators)
         self._history.note(self.name, f"validators {names}")
 
     # --- called by the simulated network (Wire) ---
+
+    def links_to(self, peer: Address) -> list["Port"]:
+        """Return the connected hosts that have the key of `peer`."""
+        return [port for port in self.links.values() if port.address == peer]
+
+    def has_banned(self, peer: Address) -> bool:
+        """Return whether this host currently refuses connections with `peer`."""
+        return self._admission.ban_left_ms(peer, self._history.now_ms()) > 0
+
+    def reject(self, source: "Port", reason: str) -> None:
+        """Penalize and disconnect the sender of a malformed frame."""
+        if self.inbox is not None and self.links.get(source.name) is source:
+            self._penalize(source.address, FRAME_PENALTY, reason)
+            if source.address not in self._wire.unbannable:
+                self._wire.disconnect(self, source.address, REDIAL_S)
+
+    def _penalize(self, peer: Address, points: int, reason: str) -> None:
+        history = self._history
+        history.note(self.name, f"blames {name_of(peer)}: {reason}")
+        history.penalties.append(Penalty(self.name, name_of(peer), reason))
+        if self.inbox is None or peer in self._wire.unbannable:
+            return
+        if self._admission.penalize(peer, points, history.now_ms()):
+            history.note(self.name, f"bans {name_of(peer)}")
+            self._wire.disconnect(self, peer, BAN_MS / 1000 + REDIAL_S)
 
     def deliver(self, source: "Port", message: WireMessage) -> None:
         """Deliver the message if both ends are still connected."""
@@ -386,7 +468,16 @@ class Port:
             self.witness.on_proposal(message)
         if self.liar:
             self.liar.incoming(source.address, message)
-        self.inbox.on_message(source.address, message)
+        peer = source.address
+        if self.fuzzer:
+            for target, made in self.fuzzer.forwarded(peer, message):
+                self.emit_raw(self.links_to(target), made)
+            if (screened := self.fuzzer.screened(message)) is None:
+                return
+            message = screened
+        known = self.heights.get(peer, 0)
+        self.heights[peer] = frames.claimed_height(known, peer, message)
+        self.inbox.on_message(peer, message)
 
     def greet(self, other: "Port") -> None:
         """Notify the node of a new connection, if that connection still exists."""
@@ -400,22 +491,23 @@ class Port:
 
     def on_broken(self, peer: Address) -> None:
         """Notify the node that its connection to `peer` broke."""
+        self.heights.pop(peer, None)
         if self.inbox is not None:
             self.inbox.on_disconnected(peer)
 
     def emit_raw(self, targets: list["Port"], message: WireMessage) -> None:
-        """Encode and decode a message, then send it to `targets` if it is valid."""
-        passed = self._wire.passed(self.name, message)
-        if passed is not None:
-            self._wire.carry(self, targets, passed)
+        """Send a message to `targets` without tampering with it."""
+        self._wire.transmit(self, targets, message)
 
     def _emit(self, targets: list["Port"], message: WireMessage) -> None:
-        if self.liar is None:
+        if self.liar is None and self.fuzzer is None:
             self.emit_raw(targets, message)
             return
         for target in targets:
-            for made in self.liar.outgoing(target.address, message):
-                self.emit_raw([target], made)
+            peer = target.address
+            for made in self.liar.outgoing(peer, message) if self.liar else [message]:
+                for sent in self.fuzzer.outgoing(peer, made) if self.fuzzer else [made]:
+                    self.emit_raw([target], sent)
 
 
 PORT = 30301
@@ -460,7 +552,8 @@ class Addresses:
         """Return how the host `one` sees its connection to the host `other`."""
         ip, is_inbound = self.ip(other.name), other.name not in one.dialled
         endpoint = ip if is_inbound else f"{ip}:{PORT}"
-        return PeerInfo(other.address, endpoint, is_inbound, 0, RECORDS_SINCE)
+        height = one.heights.get(other.address, 0)
+        return PeerInfo(other.address, endpoint, is_inbound, height, NEWEST_WIRE)
 
 
 def _ip(name: str, moves: int) -> str:

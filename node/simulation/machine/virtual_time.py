@@ -9,6 +9,7 @@ context (`OWNER`), are held in order until it resumes, while time continues.
 
 import asyncio
 import heapq
+import traceback
 from asyncio import base_events, events
 from collections.abc import Awaitable, Callable
 from contextvars import Context, ContextVar, copy_context
@@ -93,6 +94,11 @@ class VirtualLoop(base_events.BaseEventLoop):
         """Resume a paused process, starting with its held callbacks in order."""
         self._ready.extend(self._held.pop(owner, []))
 
+    def resume_all(self) -> None:
+        """Resume every paused process."""
+        for owner in list(self._held):
+            self.resume(owner)
+
     def call_soon(
         self,
         callback: Callable[[*Ts], object],
@@ -162,7 +168,8 @@ class VirtualLoop(base_events.BaseEventLoop):
                 # Like asyncio's own loop, catch every other exception. That includes
                 # PowerLost, which a simulated power cut raises.
                 except BaseException as error:
-                    self.failures.append(f"{call!r}: {error!r}")
+                    at = traceback.extract_tb(error.__traceback__)[-1]
+                    self.failures.append(f"{error!r} in {at.name}, line {at.lineno}")
 
     def _process_events(self, _: list[object]) -> None:
         """Do nothing; a simulation has no I/O events."""
@@ -207,6 +214,8 @@ class Lane:
         self._latency_s = latency_s
         self._lock = asyncio.Lock()
         self._is_cut = False
+        self.duration_s: Callable[[], float] = float
+        """Returns how long the job that has just run keeps the thread busy."""
 
     def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
         """Queue `work` and return an awaitable for its result."""
@@ -217,18 +226,29 @@ class Lane:
         self._is_cut = True
 
     async def _run(self, work: Callable[[], T]) -> T:
-        if not self._is_cut:
-            await self._lock.acquire()
+        self._check()
+        await self._lock.acquire()
+        try:
+            if wait_s := self._latency_s():
+                await self._sleep(wait_s)
+            self._check()
             try:
-                if wait_s := self._latency_s():
-                    passed = self._loop.create_future()
-                    self._loop.call_later(wait_s, _finish, passed)
-                    await passed
+                return work()
             finally:
-                self._lock.release()
+                if busy_s := self.duration_s():
+                    await self._sleep(busy_s)
+                    self._check()
+        finally:
+            self._lock.release()
+
+    def _sleep(self, seconds: float) -> asyncio.Future[None]:
+        passed = self._loop.create_future()
+        self._loop.call_later(seconds, _finish, passed)
+        return passed
+
+    def _check(self) -> None:
         if self._is_cut:
             raise asyncio.CancelledError
-        return work()
 
 
 def _finish(passed: asyncio.Future[None]) -> None:

@@ -13,11 +13,12 @@ from chandlery.node.consensus.messages import (
     RoundChange,
     RoundChangeMessage,
 )
+from chandlery.node.driver.loop import RefusedForSafety
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.simulation.checkers.verdict import Verdict, verdict_of
 from chandlery.node.simulation.history import Ended, Equivocation, FirstSent, History
 from chandlery.node.simulation.machine.keys import address_of
-from chandlery.node.simulation.plan import plan_of
+from chandlery.node.simulation.plan import base_plan
 from chandlery.node.simulation.run import simulate_with
 from chandlery.node.simulation.world import World
 from tests.common.wording import mentions
@@ -168,12 +169,12 @@ def test_a_double_signature_that_was_seen_and_not_kept(world: World) -> None:
 
 
 def test_liars_are_not_judged() -> None:
-    plan = plan_of(14)
+    plan = base_plan(14)
     assert plan.liars
     name = plan.liars[0][0]
 
     def contradict(world: World) -> None:
-        world.history.ended.append(Ended(1, name, ValueError("a lie")))
+        world.history.ended.append(Ended(1, name, RefusedForSafety("a lie")))
 
     outcome = simulate_with(plan, contradict)
     assert not [f for f in outcome.verdict.findings if f.startswith("ending")]

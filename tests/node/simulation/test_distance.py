@@ -16,7 +16,7 @@ from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.simulation.clients import PAYEE, account_of
 from chandlery.node.simulation.host import Host
 from chandlery.node.simulation.machine.ledger import PAY, PRICES, transaction
-from chandlery.node.simulation.plan import plan_of
+from chandlery.node.simulation.plan import base_plan
 from chandlery.node.simulation.run import simulate_with
 from chandlery.node.simulation.world import World
 from tests.node.simulation.test_seeds import complaint
@@ -53,7 +53,7 @@ class Shop:
         self.rounds: list[int] = []
         """The round that committed each block."""
         self._dead, self._lossy = dead, lossy
-        calm = plan_of(1, 4)
+        calm = base_plan(1, 4)
         outcome = simulate_with(
             replace(calm, spare="", liars=(), twins=(), faults=(), clients=0),
             self._prepare,

@@ -10,7 +10,7 @@ from chandlery.node.chain.validators import MessageCode
 from chandlery.node.simulation.machine.disk import Moment
 from chandlery.node.simulation.machine.ledger import NOTICE, SETTINGS
 from chandlery.node.simulation.machine.virtual_time import OWNER, START_S, VirtualLoop
-from chandlery.node.simulation.plan import Fault, Kind, Plan, plan_of
+from chandlery.node.simulation.plan import Fault, Kind, Plan, base_plan
 from chandlery.node.simulation.run import simulate, simulate_with
 from chandlery.node.simulation.world import World, consensus_of
 from tests.common.wording import mentions
@@ -21,7 +21,7 @@ from tests.node.simulation.test_seeds import complaint
 
 VALUES = {Moment.BEFORE: 0.0, Moment.AT: 0.25, Moment.AFTER: 0.5}
 SCRIPT = replace(
-    plan_of(1, 4),
+    base_plan(1, 4),
     spare="",
     liars=(),
     twins=(),
@@ -263,6 +263,6 @@ def test_seeds_draw_changes() -> None:
     changed = [
         seed
         for seed in range(40)
-        if any(fault.kind is Kind.CHANGE for fault in plan_of(seed).faults)
+        if any(fault.kind is Kind.CHANGE for fault in base_plan(seed).faults)
     ]
     assert 2 < len(changed) < 20

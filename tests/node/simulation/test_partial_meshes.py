@@ -17,7 +17,7 @@ from chandlery.node.gossip.messages import CollectSignatures, Unlinked
 from chandlery.node.simulation.history import CONSENSUS, describe
 from chandlery.node.simulation.machine.keys import NAMES
 from chandlery.node.simulation.machine.network import Port
-from chandlery.node.simulation.plan import Plan, liars_survived, plan_of, quorum_of
+from chandlery.node.simulation.plan import Plan, base_plan, liars_survived, quorum_of
 from chandlery.node.simulation.run import simulate_with
 from chandlery.node.simulation.world import World
 from tests.node.simulation.test_seeds import complaint
@@ -30,7 +30,7 @@ BOUND_S = 25.0
 
 def calm(size: int, seed: int = 0) -> Plan:
     """Return a plan without any random faults."""
-    return replace(plan_of(seed, size), spare="", liars=(), twins=(), faults=())
+    return replace(base_plan(seed, size), spare="", liars=(), twins=(), faults=())
 
 
 def component(names: Iterable[str], graph: Graph) -> set[str]:

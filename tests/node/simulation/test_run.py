@@ -143,11 +143,11 @@ def test_after_all_were_recovered_the_chain_goes_on() -> None:
     assert max(s.message.signed.payload.height for s in commits) == outcome.height
 
 
-def test_a_single_validator_ends_at_once_without_its_log() -> None:
+def test_a_single_validator_without_its_log_waits_for_peers_and_then_exits() -> None:
     single = replace(CALM, size=1)
     _, world = run(wipe("A"), plan=single)
     assert ends(world) == [("A", 3)]
-    assert world.history.ended[0].at_ms < 2_600
+    assert 8_000 < world.history.ended[0].at_ms < 10_000
 
 
 def test_a_copy_of_a_running_host_silences_the_key_not_the_network() -> None:

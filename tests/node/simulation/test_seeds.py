@@ -7,7 +7,13 @@ from weakref import ref
 
 import pytest
 
-from chandlery.node.simulation.plan import NEAR_FROM_SEED, Kind, Plan, plan_of
+from chandlery.node.simulation.plan import (
+    NEAR_FROM_SEED,
+    Kind,
+    Plan,
+    base_plan,
+    plan_of,
+)
 from chandlery.node.simulation.run import Outcome, simulate, simulate_with
 
 CHUNK = 10
@@ -97,11 +103,12 @@ def kept_seeds() -> list[tuple[Plan, tuple[int, ...] | None]]:
     """Return the plan and fault positions of each seed that once failed."""
     found: list[tuple[Plan, tuple[int, ...] | None]] = []
     for line in FAILED_ONCE.read_text().splitlines():
-        words = line.split("#")[0].split()
+        draw = base_plan if line.startswith("base") else plan_of
+        words = line.removeprefix("base").split("#")[0].split()
         if words:
             kept = tuple(map(int, words[1].split(","))) if len(words) > 1 else None
             seed, _, size = words[0].partition("/")
-            found.append((plan_of(int(seed), int(size) if size else None), kept))
+            found.append((draw(int(seed), int(size) if size else None), kept))
     return found
 
 

@@ -1,0 +1,196 @@
+"""Makes one small change to any field of a peer message, as ByzzFuzz does.
+
+The changes follow from a message's structure, so new message types and fields are
+covered automatically. `Mutator` descends through dataclasses, tuples and encoded
+values to a random field. It then moves that field to a neighbouring value, to an
+extreme, or to a value from earlier traffic. Where the node's own signature covers the
+field, it signs again.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import fields, is_dataclass, replace
+from enum import Enum
+from functools import cache, partial
+from random import Random
+from typing import Any, TypeVar
+
+from chandlery.node.chain.block import Block
+from chandlery.node.chain.validators import CommitCertificate, Signer, SigningDomain
+from chandlery.node.consensus import codec
+from chandlery.node.consensus.messages import ProposalMessage, RoundChange, Signed
+from chandlery.node.gossip.records import NodeRecord, sign_record
+from chandlery.node.simulation.machine.keys import SimulatedVerifier
+
+T = TypeVar("T")
+Codec = tuple[Callable[[bytes], Any], Callable[[Any], bytes]]
+
+MAX_SAMPLES = 8
+"""Maximum number of earlier values that are kept per field name."""
+LARGE_NUMBERS = (1_000, 2**32, 2**63 - 1)
+LONG_LIST = 600
+"""Number of copies with which a list is padded. That many transactions exceed the size
+limit of a simulated block.
+"""
+MAX_OPAQUE_BYTES = 65
+"""Byte strings up to this length are hashes, addresses, signatures or transactions."""
+
+
+@cache
+def field_names(kind: type) -> tuple[str, ...]:
+    """Return the fields of a dataclass that are transmitted.
+
+    A message's author is not among them, because it is recovered from the signature.
+    """
+    return tuple(f.name for f in fields(kind) if f.init and f.name != "author")
+
+
+class Mutator:
+    """Changes messages for a Byzantine node, which has only its own key."""
+
+    def __init__(self, random: Random, domain: SigningDomain, signer: Signer) -> None:
+        self._random = random
+        self._domain = domain
+        self._signer = signer
+        self._samples: dict[str, deque[Any]] = {}
+        decode = partial(
+            codec.decode_message, domain=domain, verifier=SimulatedVerifier()
+        )
+        self._codecs: list[Codec] = [
+            (Block.decode, Block.encode),
+            (CommitCertificate.decode, CommitCertificate.encode),
+            (decode, codec.encode_message),
+        ]
+        self.path: list[str] = []
+        """The field names that lead to the latest change, for the event log."""
+
+    def observe(self, value: Any, name: str = "") -> None:
+        """Remember the values in a message, for use in later changes."""
+        if isinstance(value, tuple):
+            for item in value[:2]:
+                self._samples_of(name).append(item)
+        elif value is not None:
+            self._samples_of(name).append(value)
+        if isinstance(value, Signed):
+            # A vote is also a possible item of the lists named after its type.
+            self._samples_of(f"{value.payload.code.name.lower()}s").append(value)
+        if is_dataclass(value):
+            for inner in field_names(value.__class__):
+                self.observe(getattr(value, inner), inner)
+
+    def mutate(self, message: T) -> T:
+        """Return a copy of `message` with one random field changed."""
+        self.path = [type(message).__name__]
+        changed: T = self._record(message)
+        return changed
+
+    def _samples_of(self, name: str) -> deque[Any]:
+        """Return earlier values of the fields whose names end in the same word, such
+        as `digest` and `prepared_digest`.
+        """
+        word = name.rpartition("_")[2]
+        if word not in self._samples:
+            self._samples[word] = deque(maxlen=MAX_SAMPLES)
+        return self._samples[word]
+
+    def _value(self, value: Any, name: str) -> Any:
+        if isinstance(value, tuple):
+            return self._list(value, name)
+        if value is None or self._random.random() < (0.6 if _is_opaque(value) else 0.1):
+            samples = self._samples_of(name)
+            alike = [
+                s for s in samples if value is None or _type_of(s) == _type_of(value)
+            ]
+            if others := [sample for sample in alike if sample != value]:
+                return self._random.choice(others)
+        return self._record(value) if is_dataclass(value) else self._scalar(value)
+
+    def _scalar(self, value: Any) -> Any:
+        choice = self._random.choice
+        match value:
+            case bool():
+                return not value
+            case Enum():
+                return choice(list(type(value)))
+            case int():
+                return choice((0, abs(value - 1), value + 1, value + 2, *LARGE_NUMBERS))
+            case str():
+                return choice(("", value[:-1], value + "1"))
+            case bytes():
+                return self._bytes(value)
+        return value
+
+    def _record(self, record: Any) -> Any:
+        names = field_names(record.__class__)
+        # Most changes to a hash or a request id merely get the message ignored.
+        weights = [
+            1 if name.endswith("_id") or _is_opaque(getattr(record, name)) else 4
+            for name in names
+        ]
+        [name] = self._random.choices(names, weights)
+        self.path.append(name)
+        changed = replace(record, **{name: self._value(getattr(record, name), name)})
+        return changed if name == "signature" else self._made_consistent(changed)
+
+    def _list(self, items: tuple[Any, ...], name: str) -> tuple[Any, ...]:
+        random = self._random
+        at = random.randrange(len(items)) if items else 0
+        before, chosen, after = items[:at], items[at : at + 1], items[at + 1 :]
+        if items and random.random() < (0.2 if _is_opaque(items[at]) else 0.7):
+            return (*before, self._value(items[at], name), *after)
+        if not (samples := self._samples_of(name) or items):
+            return items
+        item = random.choice(samples)
+        options = [(*items, item)]
+        if isinstance(item, bytes):
+            options += [(*items, b""), items + (chosen or (item,)) * LONG_LIST]
+        if items:
+            shorter = random.choice(((), before + after))
+            options += [shorter, items + chosen, after + chosen + before]
+        return random.choice([option for option in options if option != items])
+
+    def _bytes(self, raw: bytes) -> bytes:
+        random = self._random
+        if not _is_opaque(raw) and random.random() < 0.9:
+            for decode, encode in self._codecs:
+                # A ValueError means that the bytes are not in this format.
+                with suppress(ValueError):
+                    return encode(self._record(decode(raw)))
+        if not raw or random.random() < 0.2:
+            return random.choice((b"", raw[:-1], raw + b"\0"))
+        flipped = bytearray(raw)
+        flipped[random.randrange(len(raw))] ^= 1 << random.randrange(8)
+        return bytes(flipped)
+
+    def _made_consistent(self, record: Any) -> Any:
+        """Update the hashes and own signatures that depend on a changed field."""
+        own = self._signer.address
+        match record:
+            case Signed() if record.author == own or self._random.random() < 0.5:
+                return self._sign(record.payload)
+            case ProposalMessage(signed, block) if signed.author == own:
+                payload = signed.payload
+                if payload.digest != block.digest:
+                    payload = replace(payload, digest=block.digest)
+                    return replace(record, signed=self._sign(payload))
+            case RoundChange(prepared_round=None, prepared_digest=bytes()):
+                return replace(record, prepared_round=max(0, record.round - 1))
+            case NodeRecord(address, kind, at_ms, location) if address == own:
+                return sign_record(self._signer, self._domain, kind, at_ms, location)
+        return record
+
+    def _sign(self, payload: Any) -> Signed[Any]:
+        digest = self._domain.digest(payload.code, codec.encode_payload(payload))
+        return Signed(payload, self._signer.address, self._signer.sign(digest))
+
+
+def _is_opaque(value: object) -> bool:
+    return isinstance(value, bytes) and len(value) <= MAX_OPAQUE_BYTES
+
+
+def _type_of(value: object) -> tuple[type, ...]:
+    """Return a value's class, and for a signed message also that of its payload."""
+    return (
+        (Signed, type(value.payload)) if isinstance(value, Signed) else (type(value),)
+    )

@@ -1,0 +1,118 @@
+"""Runs the real `restore` and `recover` code on the storage of a stopped host.
+
+That code works on SQLite and on real directories. The host's blocks and safety logs are
+therefore written to a temporary node directory, repaired there, and read back. The
+account state is not part of a simulated snapshot; the node rebuilds it from its blocks.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from chandlery.node.app.restarts import sign_again
+from chandlery.node.app.restore import ChainVerifier, StagedSnapshot
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.driver.heads import FinalBlock
+from chandlery.node.primitives.types import Address
+from chandlery.node.simulation.machine.disk import Disk, SimulatedBlockStore
+from chandlery.node.simulation.machine.keys import SimulatedVerifier, name_of
+from chandlery.node.storage.block_store import IDENTITY_BYTES, SqliteBlockStore
+from chandlery.node.storage.directory import (
+    RETURNING,
+    VERSION,
+    StateDirectory,
+    staging_folder,
+)
+from chandlery.node.storage.log_recovery import (
+    DISTRUSTED_LOG,
+    SAFETY_LOG,
+    NodeFacts,
+    plan_recovery,
+    read_votes,
+    surviving_votes,
+)
+from chandlery.node.storage.safety_log import Binding
+from chandlery.node.storage.snapshot_file import BlockRecord, Manifest
+
+FILES = (SAFETY_LOG, DISTRUSTED_LOG, RETURNING)
+
+
+@dataclass(frozen=True, slots=True)
+class Repairs:
+    """The operator's commands for the host with this disk and block store."""
+
+    genesis: Genesis
+    validator: Address
+    disk: Disk
+    store: SimulatedBlockStore
+
+    def facts(self) -> NodeFacts:
+        """Return what `chandlery recover` finds in this host's directory."""
+        own, store = self.validator, self.store
+        votes = read_votes(Path(SAFETY_LOG), self.genesis.digest, own, self.disk)
+        return NodeFacts(name_of(own), own, len(store.finals), votes, store.prepared)
+
+    def recover(self, above: int | None, network: Sequence[NodeFacts] = ()) -> int:
+        """Run `chandlery recover`, which also sees the directories in `network`.
+
+        Return the height above which the node signs. Raises RecoveryRefused.
+        """
+        binding = Binding(self.store.identity, self.validator, self.genesis.digest)
+        finals = self.store.finals
+        validators = finals[-1].validators if finals else self.genesis.validators
+        others = [other for other in network if other.address != self.validator]
+        with self._directory() as path, closing(StateDirectory.open(path)) as opened:
+            node = replace(self.facts(), votes=surviving_votes(path, binding))
+            state = plan_recovery(node, validators.addresses, above, others)
+            opened.replace_safety_log(binding, state, "old")
+        return state.sign_above
+
+    def recover_blocks(self) -> None:
+        """Run `chandlery recover --blocks`."""
+        with self._directory() as path, closing(StateDirectory.open(path)) as opened:
+            opened.begin_again(self.genesis.digest, self.validator)
+
+    def sign_again(self, above: int) -> None:
+        """Create the safety log with which a restored validator restarts itself."""
+        with self._directory() as path:
+            sign_again(path, self.genesis, self.validator, above)
+
+    def restore(self, snapshot: Sequence[FinalBlock]) -> None:
+        """Run `chandlery restore` with a snapshot of these blocks."""
+        genesis = self.genesis
+        verifier = ChainVerifier(genesis, SimulatedVerifier())
+        with self._directory(snapshot) as path, staging_folder(path) as folder:
+            with self._new_store(folder, bytes(IDENTITY_BYTES)) as store:
+                store.append_verified(verifier.verify(_record(f)) for f in snapshot)
+            head = verifier.head
+            manifest = Manifest(genesis.digest, head.number, head.digest)
+            staged = StagedSnapshot(manifest, path, folder, genesis, verifier)
+            staged.install(distrust_log=True)
+
+    @contextmanager
+    def _directory(self, snapshot: Sequence[FinalBlock] = ()) -> Iterator[Path]:
+        """Yield the host's storage as a node directory, and then adopt its changes."""
+        with TemporaryDirectory(prefix="chandlery-simulation-") as folder:
+            path = Path(folder)
+            (path / "VERSION").write_text(f"{VERSION}\n")
+            with self._new_store(path, self.store.identity) as store:
+                self.store.save_to(store)
+            for name in FILES:
+                if content := self.disk.cached(name):
+                    (path / name).write_bytes(content)
+            yield path
+            for file in (path / name for name in FILES):
+                self.disk.place(file.name, file.read_bytes() if file.exists() else None)
+            with closing(SqliteBlockStore(path / "blocks")) as store:
+                self.store.load_from(store, snapshot)
+
+    def _new_store(self, path: Path, identity: bytes) -> "closing[SqliteBlockStore]":
+        SqliteBlockStore.create(path / "blocks", self.genesis.digest, identity)
+        return closing(SqliteBlockStore(path / "blocks"))
+
+
+def _record(final: FinalBlock) -> BlockRecord:
+    validators = b"".join(final.validators.addresses)
+    return BlockRecord(final.encoded, final.certificate, final.receipts, validators)
