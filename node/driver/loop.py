@@ -44,12 +44,16 @@ from chandlery.node.consensus.messages import (
 from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.driver.context import Alarm, Context, reference_of
 from chandlery.node.driver.measures import entry_of
-from chandlery.node.primitives.types import Hash32
+from chandlery.node.primitives.types import Address, Hash32
 
 MAX_QUEUED = 10_000
 MAX_QUEUED_HASHES = 250_000
 """Maximum number of transaction hashes in all queued PROPOSALs, which take most of the
 queue's memory.
+"""
+RESERVED_MESSAGES = 8
+"""Number of messages, including one PROPOSAL, that each validator may queue beyond
+these limits. A peer that fills the queue therefore cannot silence the others.
 """
 PERSISTED = (PersistSafetyRecord, PersistBody, ForbidSigning)
 
@@ -95,6 +99,7 @@ class EngineLoop:
         self._on_records = on_records
         self._events: list[Event] = []
         self._queued_hashes = 0
+        self._reserved: dict[Address, list[type[Message]]] = {}
         self._waiter: asyncio.Future[list[Effect]] | None = None
         self._now_s: Callable[[], float]
         self._timers: dict[TimerKind, Alarm] = {}
@@ -109,7 +114,11 @@ class EngineLoop:
         """
         if self._waiter is not None and not self._waiter.done():
             self._step_first(event, self._waiter)
-        elif not isinstance(event, MessageReceived) or self._has_room(event.message):
+        elif (
+            not isinstance(event, MessageReceived)
+            or self._has_room(event.message)
+            or self._has_reserve(event)
+        ):
             self._events.append(event)
         else:
             self.dropped_events += 1
@@ -125,6 +134,17 @@ class EngineLoop:
         self._queued_hashes = hashes
         return True
 
+    def _has_reserve(self, event: MessageReceived) -> bool:
+        """Take one of the sender's reserved places, and return whether it had one."""
+        if event.peer is None or event.peer not in self._context.head.validators:
+            return False
+        taken, kind = self._reserved.setdefault(event.peer, []), type(event.message)
+        is_second_proposal = kind is ProposalMessage and kind in taken
+        if is_second_proposal or len(taken) >= RESERVED_MESSAGES:
+            return False
+        taken.append(kind)
+        return True
+
     async def run(self) -> None:
         """Run forever. Raises StorageFailed, RefusedForSafety."""
         loop = asyncio.get_running_loop()
@@ -136,6 +156,7 @@ class EngineLoop:
                 effects = await self._waiter
             batch, self._events = self._events, []
             self._queued_hashes = 0
+            self._reserved.clear()
             effects += self._step_all(batch)
             while effects:
                 effects = self._without_superseded(effects)

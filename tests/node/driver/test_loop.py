@@ -387,6 +387,19 @@ async def test_messages_of_peers_beyond_the_limit_are_dropped_and_counted(
     assert world.loop.dropped_events == 3
 
 
+async def test_a_validator_keeps_its_reserve_when_another_peer_fills_the_queue(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(loop_module, "MAX_QUEUED", 2)
+    world, reserve = World({}), loop_module.RESERVED_MESSAGES
+    message = PrepareMessage(
+        Signed(Prepare(1, 0, DIGEST), KEY.address, Signature(bytes(65)))
+    )
+    flood, vote = (MessageReceived(0, peer, message) for peer in (PEER, KEY.address))
+    await world.run(*[flood] * 5, *[vote] * (reserve + 1), until=2 + reserve)
+    assert world.engine.seen == [flood] * 2 + [vote] * reserve
+
+
 async def test_proposals_that_wait_are_counted_by_the_transactions_they_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
