@@ -28,8 +28,6 @@ from chandlery.common.processes import control
 from chandlery.common.processes.control import ComponentState, component_state
 
 __all__ = ["ComponentState", "Control", "ControlError"]
-FINISH_S = 0.1
-"""Seconds that other nodes get to respond once the primary is found."""
 
 
 class ControlError(BenchError):
@@ -47,6 +45,8 @@ class Control(control.Control):
             raise ControlError(str(error)) from None
 
 
+FINISH_S = 0.1
+"""Seconds that other nodes get to respond once the primary is found."""
 ASK_TIMEOUT_S = 2.0
 
 Locate = Callable[[str], Awaitable[str | None]]
