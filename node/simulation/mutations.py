@@ -123,11 +123,7 @@ class Mutator:
 
     def _record(self, record: Any) -> Any:
         names = field_names(record.__class__)
-        # Most changes to a hash or a request id merely get the message ignored.
-        weights = [
-            1 if name.endswith("_id") or _is_opaque(getattr(record, name)) else 4
-            for name in names
-        ]
+        weights = [_weight(name, getattr(record, name)) for name in names]
         [name] = self._random.choices(names, weights)
         self.path.append(name)
         changed = replace(record, **{name: self._value(getattr(record, name), name)})
@@ -144,7 +140,7 @@ class Mutator:
         item = random.choice(samples)
         options = [(*items, item)]
         if isinstance(item, bytes):
-            options += [(*items, b""), items + (chosen or (item,)) * LONG_LIST]
+            options += [(*items, b""), items + (chosen or (item,)) * LONG_LIST] * 2
         if items:
             shorter = random.choice(((), before + after))
             options += [shorter, items + chosen, after + chosen + before]
@@ -183,6 +179,14 @@ class Mutator:
     def _sign(self, payload: Any) -> Signed[Any]:
         digest = self._domain.digest(payload.code, codec.encode_payload(payload))
         return Signed(payload, self._signer.address, self._signer.sign(digest))
+
+
+def _weight(name: str, value: object) -> int:
+    """Return how likely a field is to be changed, relative to the other fields."""
+    if isinstance(value, tuple):
+        return 8 if value else 2
+    # Most changes to a hash or a request id merely get the message ignored.
+    return 1 if name.endswith("_id") or _is_opaque(value) else 4
 
 
 def _is_opaque(value: object) -> bool:

@@ -23,7 +23,7 @@ def address_of(name: str) -> Address:
     return Address(bytes([0xA0 + ord(name[0]) - ord("A")]) * 20)
 
 
-NAMED = {address_of(name): name for name in (*NAMES, *FOLLOWERS)}
+NAMED: dict[Address, str] = {address_of(name): name for name in (*NAMES, *FOLLOWERS)}
 
 
 def name_of(address: Address) -> str:
