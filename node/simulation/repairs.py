@@ -80,7 +80,16 @@ class Repairs:
             sign_again(path, self.genesis, self.validator, above)
 
     def restore(self, snapshot: Sequence[FinalBlock]) -> None:
-        """Run `chandlery restore` with a snapshot of these blocks."""
+        """Run `chandlery restore` with a snapshot of these blocks. A chain without
+        blocks has no snapshot, so run `chandlery restore --copied` in that case.
+        """
+        if not snapshot:
+            with (
+                self._directory() as path,
+                closing(StateDirectory.open(path)) as opened,
+            ):
+                opened.distrust_safety_log()
+            return
         genesis = self.genesis
         verifier = ChainVerifier(genesis, SimulatedVerifier())
         with self._directory(snapshot) as path, staging_folder(path) as folder:
