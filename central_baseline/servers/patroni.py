@@ -248,13 +248,7 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
         "tags": {"failover_priority": 1 if cluster.is_remote(place) else 2},
         "bootstrap": {
             "dcs": cluster_settings(cluster),
-            "initdb": [
-                {"encoding": "UTF8"},
-                {"locale": "C"},
-                "data-checksums",
-                {"sync-method": SYNC_METHOD},
-                *([SMALL_WAL_SEGMENTS] if cluster.web_regions else []),
-            ],
+            "initdb": _initdb_options(cluster),
         },
         "postgresql": {
             "listen": f"{place.bind}:{place.postgres_port}",
@@ -288,6 +282,16 @@ def patroni_config(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
             "remove_data_directory_on_diverged_timelines": True,
         },
     }
+
+
+def _initdb_options(cluster: Cluster) -> list[str | dict[str, str]]:
+    return [
+        {"encoding": "UTF8"},
+        {"locale": "C"},
+        "data-checksums",
+        {"sync-method": SYNC_METHOD},
+        *([SMALL_WAL_SEGMENTS] if cluster.web_regions else []),
+    ]
 
 
 def _lease_store(place: NodePlace, cluster: Cluster) -> dict[str, Any]:
