@@ -20,7 +20,8 @@ model). This implementation differs from it as follows:
    round times out early if it has no PROPOSAL. On the timeout, the node jumps a bounded
    number of rounds toward the validators that are ahead (`Rounds._next_round`).
    A Byzantine validator could abuse these jumps: it lures one validator ahead, and then
-   joins the other validators' rounds without voting. So after two failed proposer
+   joins the other validators' rounds without voting. So nobody jumps from round 0, and
+   a node broadcasts the messages that made it jump. Also, after two failed proposer
    rotations, validators jump to the highest round of any live validator. With capped
    timeouts, they would otherwise never catch up. For the same reason, a round that
    cannot get a quorum lasts at most three quarters of the cap, even with a PROPOSAL.

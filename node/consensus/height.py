@@ -269,7 +269,11 @@ class Rounds:
         elif kind is TimerKind.ROUND:
             was_live = state.is_live or state.accepted is not None
             state.failed_live = state.failed_live + 1 if was_live else 0
-            self._change(self._next_round())
+            round_ = self._next_round()
+            if round_ > state.round + 1:
+                state.jumped_to = round_
+            self._change(round_)
+            self._justify_jump()
         else:
             self._resend()
 
@@ -292,9 +296,30 @@ class Rounds:
             state.in_vain = 0
             return following
         state.in_vain += 1
+        if state.round == 0:
+            # A validator that is online may send nothing in round 0, so it is too early
+            # to conclude that those in later rounds are needed for a quorum.
+            return following
         is_stuck = state.in_vain >= self._rounds_to_try
         common = rounds[-1 if is_stuck else state.validators.quorum - 1]
         return max(following, min(common, state.round + MAX_ROUND_JUMP))
+
+    def _justify_jump(self) -> None:
+        """Broadcast the messages that made this node skip rounds.
+
+        A Byzantine validator may have shown its round to this node alone. The others
+        must count it too, or they would not follow under the f+1 rule.
+        """
+        log, round_ = self._state.log, self._state.jumped_to
+        if round_ is None:
+            return
+        found = []
+        for who in self._state.validators.addresses:
+            ahead = [m for m in log.newest_of(who) if m.signed.payload.round >= round_]
+            if ahead and who != self._config.own:
+                found.append(ahead[-1])
+        for claim in found[: self._state.validators.faulty_max]:
+            self._out.emit(Broadcast(claim))
 
     @property
     def _rounds_to_try(self) -> int:
@@ -305,6 +330,7 @@ class Rounds:
         for message in self._state.own.values():
             if message.signed.payload.round == self._state.round:
                 self._out.emit(Broadcast(message))
+        self._justify_jump()
         self._out.relay.begin_interval()
         self.pass_on_again(self._out.relay.routes)
         self._out.set_timer(TimerKind.RESEND, self._config.resend_ms, self._state)
@@ -431,6 +457,7 @@ class Rounds:
         """
         state, config = self._state, self._config
         state.is_live = True
+        state.jumped_to = None
         self._wait(state.failed_live)
         proposer, since_ms = state.proposer(state.round), self._alive_since_ms
         is_here = proposer == config.own or state.log.is_heard_since(since_ms, proposer)

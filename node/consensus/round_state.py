@@ -363,6 +363,10 @@ class HeightState:
     online. Validators that are two or more rounds behind this node do not count as
     online.
     """
+    jumped_to: int | None = None
+    """The round to which this node skipped on the word of fewer than f+1 validators.
+    None once a quorum has joined this node.
+    """
     justified: ProposalMessage | None = None
     """The latest PROPOSAL that passed QBFT's justification check. This node keeps the
     message after its round has ended, because peers may still need to have it relayed.

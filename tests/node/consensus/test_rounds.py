@@ -545,3 +545,19 @@ def test_the_messages_of_the_round_are_sent_to_a_peer_that_comes_back() -> None:
         SendTo(who("D"), B.commit(0, DIGEST)),
         SendTo(who("D"), B.round_change(1, HELD)),
     ]
+
+
+def test_one_validator_far_ahead_causes_no_jump_from_round_zero() -> None:
+    stage = Stage("B").start().receive(A.prepare(0, HELD.digest), D.round_change(900))
+    assert stage.fire(TimerKind.ROUND).round == 1
+
+
+def test_the_message_that_caused_a_jump_is_forwarded_until_a_quorum_follows() -> None:
+    lure = D.commit(900, HELD.digest)
+    stage = Stage("B").start().fire(TimerKind.ROUND).receive(A.round_change(1), lure)
+    assert stage.fire(TimerKind.ROUND).round == 900
+    assert Broadcast(lure) in stage.effects
+    assert Stage("C").start().receive(stage.sent[-1], lure, via="B").round == 900
+    assert Broadcast(lure) in stage.clear().fire(TimerKind.RESEND).effects
+    stage.receive(A.round_change(900), C.round_change(900))
+    assert Broadcast(lure) not in stage.clear().fire(TimerKind.RESEND).effects
