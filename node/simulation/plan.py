@@ -304,7 +304,7 @@ def plan_of(seed: int, size: int | None = None) -> Plan:
     return plan
 
 
-def base_plan(seed: int, size: int | None) -> Plan:
+def base_plan(seed: int, size: int | None = None) -> Plan:
     """Return a seed's network with its independent, temporary faults."""
     random = Random(f"{seed}/plan")
     drawn = random.choice(SIZES)

@@ -323,6 +323,14 @@ class Wire:
             return max(self.loss, *losses) if losses else self.loss
         return self.loss
 
+    def passed(self, source: str, message: WireMessage) -> WireMessage | None:
+        """Return a message as its receiver decodes it, or None if it is malformed."""
+        try:
+            return decoded(message, self._domain)
+        except frames.FrameError as error:
+            self._history.note(source, f"refused by the codec: {error}")
+            return None
+
     def transmit(
         self, source: "Port", targets: list["Port"], message: WireMessage
     ) -> None:
