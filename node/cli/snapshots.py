@@ -63,7 +63,6 @@ def configure_snapshot(parser: argparse.ArgumentParser) -> None:
 def run_snapshot(arguments: argparse.Namespace) -> int:
     """Write the snapshot, and print its block range and size."""
     from chandlery.common.node_urls import rpc_url
-
     from chandlery.node.app.node_files import unpack_files
     from chandlery.node.app.snapshot import take_snapshot
     from chandlery.node.config import load_config
