@@ -79,6 +79,7 @@ from chandlery.node.transport.handshake import (
 from chandlery.node.transport.limits import MAX_LOGGED
 from chandlery.node.transport.listener import Listener
 from chandlery.node.transport.peer import Peer
+from chandlery.node.transport.routes import RouteFile
 from chandlery.node.transport.settings import DialTarget, MeshSettings
 
 _VALUE = re.compile(r"0x[0-9a-fA-F]+|\b\d[\d.,:]*")
@@ -228,6 +229,7 @@ class Mesh:
         is_open = genesis.consensus.open_to_followers
         self._admission = PeerAdmission(self.settings.observers, is_open)
         self._invited, self._revoked = invited, revoked
+        self._routes = RouteFile(config.routes)
         self._poll: asyncio.TimerHandle | None = None
         self._peers: dict[Address, Peer] = {}
         self._own_height = 0
@@ -371,10 +373,12 @@ class Mesh:
         self._on_known()
 
     def _poll_invitations(self) -> None:
-        """Reload the operator's lists of invited and revoked peers, and schedule the
-        next reload.
+        """Reload the operator's lists of invited and revoked peers and the routes, and
+        schedule the next reload.
         """
         self._read_invitations()
+        for peer in self._routes.bypassing(self._peers):
+            self._remove(peer, "its route has changed")
         loop = asyncio.get_running_loop()
         self._poll = loop.call_later(INVITATIONS_POLL_S, self._poll_invitations)
 
@@ -458,7 +462,7 @@ class Mesh:
 
     def endpoints(self, target: DialTarget) -> list[DialTarget]:
         """Return the peer's known endpoints, in the order in which to try them."""
-        return endpoints_of(self.book, target)
+        return self._routes.endpoints(target.address) or endpoints_of(self.book, target)
 
     def on_full(self, target: DialTarget, others: list[str]) -> None:
         """Handle a refusal by a peer that has reached its connection limit. `others`
