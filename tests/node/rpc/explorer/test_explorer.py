@@ -1,6 +1,7 @@
 """The explorer in a headless Chromium, on a dev chain and on validators."""
 
 import pytest
+from eth_utils.address import to_checksum_address
 
 from chandlery.node.testing.chain import InProcessChain
 from chandlery.node.testing.network import QbftNetwork
@@ -173,3 +174,86 @@ def test_an_account_has_its_transactions_and_a_forgotten_word_stays(
     page.type("#wanted", "order 7")
     page.click("#search button")
     page.until(lambda: "has no order 7" in page.text("#main"), "the order's absence")
+
+
+def test_every_usual_spelling_of_an_address_or_hash_shows_the_same(
+    shop: Shop, open_page: Visit
+) -> None:
+    page = open_page(shop.chain.serve())
+    digits = shop.stranger[2:]
+    for text in (to_checksum_address(digits), digits, f"0X{digits.upper()}%20"):
+        page.open(f"#address/{text}")
+        assert page.find(f"a[href='#tx/{shop.refused}']") is not None, text
+    page.open(f"#tx/{shop.added[2:].upper()}")
+    assert "OptionAdded" in page.text("#main")
+    page.type("#wanted", digits.upper())
+    page.click("#search button")
+    page.until(lambda: page.heading() == "Account", "the account")
+    for fragment in ("#address/0x12", "#block/x", "#search/%", "#tx/"):
+        page.open(fragment)
+        assert page.heading() == "Not found", fragment
+
+
+def test_a_pending_transaction_shows_its_block_once_it_is_mined(
+    shop: Shop, open_page: Visit
+) -> None:
+    shop.chain.request("evm_setAutomine", False)
+    try:
+        page = open_page(shop.chain.serve(), f"#tx/{shop.add('votive')}")
+        assert page.find("#main a[href^='#block/']") is None
+        shop.chain.request("evm_mine")
+        page.wait_for("#main a[href^='#block/']")
+    finally:
+        shop.chain.request("evm_setAutomine", True)
+
+
+@pytest.mark.parametrize("view", ["address", "block"])
+def test_a_reverted_block_is_replaced_by_the_new_block_with_its_number(
+    shop: Shop, open_page: Visit, view: str
+) -> None:
+    snapshot = shop.chain.request("evm_snapshot")
+    reverted = shop.add("taper")
+    height = int(shop.chain.request("eth_blockNumber"), 16)
+    subject = shop.owner if view == "address" else height
+    page = open_page(shop.chain.serve(), f"#{view}/{subject}")
+    assert page.find(f"a[href='#tx/{reverted}']") is not None
+    shop.chain.request("evm_revert", snapshot)
+    page.wait_for(f"a[href='#tx/{shop.add('votive')}']")
+    assert page.find(f"a[href='#tx/{reverted}']") is None
+
+
+def test_an_account_is_searched_further_back_on_request(
+    shop: Shop, open_page: Visit
+) -> None:
+    shop.chain.request("anvil_mine", hex(210))
+    page = open_page(shop.chain.serve(), f"#address/{shop.stranger}")
+    assert page.find(f"a[href='#tx/{shop.refused}']") is None
+    page.click("#main button")
+    page.wait_for(f"a[href='#tx/{shop.refused}']")
+
+
+def test_a_slow_link_follows_a_busy_chain_and_a_failing_one_is_called_stale(
+    shop: Shop, visit: Visit
+) -> None:
+    before = """
+        const send = fetch;
+        window.fetch = async (url, init) => {
+          if (!init?.body) return send(url, init);
+          await new Promise((resolve) => setTimeout(resolve, 600));
+          if (window.isDown) return new Response("<h1>", { status: 502 });
+          return send(url, init);
+        };
+    """
+    page = visit(shop.chain.serve() + "/explorer/", before=before)
+    first = page.text("#main tbody a")
+
+    def has_moved() -> bool:
+        shop.chain.request("evm_mine")
+        return page.text("#main tbody a") != first
+
+    page.until(has_moved, "a newer block")
+    page.driver.execute_script("window.isDown = true")
+    page.wait_for("#live[data-state='stale']")
+    assert page.heading() == "Blocks"
+    page.driver.execute_script("window.isDown = false")
+    page.wait_for("#live[data-state='live']")

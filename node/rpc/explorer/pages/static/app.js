@@ -2,9 +2,11 @@
 
 import { loadInterfaces } from "./abi.js";
 import { h } from "./dom.js";
-import { listen, one, Refused } from "./rpc.js";
+import { onFailed, onUpdated, showFreshness } from "./freshness.js";
+import { Failed, listen, one, Refused } from "./rpc.js";
 import { findShop } from "./shop.js";
 import { grow } from "./show.js";
+import { addressOf, hashOf, numberOf } from "./spelling.js";
 import { address } from "./views/address.js";
 import { block } from "./views/block.js";
 import { home } from "./views/home.js";
@@ -13,52 +15,95 @@ import { pool } from "./views/pool.js";
 import { transaction } from "./views/transaction.js";
 import { validators } from "./views/validators.js";
 
-const REFRESH_MS = 500;
-const LOOK_MS = 5_000;
+const REFRESH_MS = 500; // The shortest pause between two refreshes, however fast blocks arrive.
+const POLL_MS = 2_000; // The longest pause, because a WebSocket may be silent or unavailable.
 
+// `read` turns the argument in the URL into the node's spelling. A view with `byBlock` changes
+// only when the newest block does.
 const VIEWS = {
-  "": { show: home, live: true },
-  block: { show: block, live: false },
-  tx: { show: transaction, live: false },
-  address: { show: address, live: true },
-  order: { show: order, live: false },
-  search: { show: nothing, live: false },
-  validators: { show: validators, live: true },
-  pool: { show: pool, live: true },
+  "": { show: home },
+  block: { show: block, read: (text) => hashOf(text) ?? numberOf(text), needs: "a block number or hash", byBlock: true },
+  tx: { show: transaction, read: hashOf, needs: "a transaction hash" },
+  address: { show: address, read: addressOf, needs: "an address" },
+  order: { show: order, read: numberOf, needs: "an order number", byBlock: true },
+  search: { show: nothing },
+  validators: { show: validators },
+  pool: { show: pool },
 };
 
 const main = document.getElementById("main");
-let turn = 0;
-let planned = null;
+let isPublic = false;
+let turn = 0; // Counts navigations, so that a late response cannot replace a newer page.
+let shownHead = null; // The hash of the newest block when the view was last rendered.
+let hasNews = false;
+let wake = () => {};
 
 function route() {
   const [name, ...rest] = location.hash.slice(1).split("/");
-  return { name: name in VIEWS ? name : "", argument: rest.join("/") };
+  let argument = rest.filter(Boolean).join("/");
+  try {
+    argument = decodeURIComponent(argument);
+  } catch {
+    // The text has a stray percent sign, and is used as it is.
+  }
+  return { name: Object.hasOwn(VIEWS, name) ? name : "", argument };
 }
 
-// Renders the view for the URL's hash. `follow` preserves the focus and scroll position.
-async function render(follow = false) {
-  const { name, argument } = route();
-  turn += 1;
-  const mine = turn;
-  main.setAttribute("aria-busy", "true");
-  let content;
+const notice = (title, error) => [h("h1", { tabindex: "-1" }, title), h("p", { class: "notice" }, error.message)];
+
+// Returns the view's content. Throws Failed if the node cannot tell what the content is.
+async function contentOf({ name, argument }, head, status) {
+  const view = VIEWS[name];
   try {
-    content = await VIEWS[name].show(argument);
+    const wanted = view.read ? view.read(argument) : argument;
+    if (wanted === null) throw new Refused(`“${argument}” is not ${view.needs}.`);
+    return await view.show(wanted, { head, status });
   } catch (error) {
-    if (!(error instanceof Refused || error instanceof SyntaxError)) throw error;
-    content = [h("h1", { tabindex: "-1" }, "Not found"), h("p", { class: "notice" }, error.message)];
+    if (error instanceof Failed || !(error instanceof Refused)) throw error;
+    return notice("Not found", error);
   }
-  if (mine !== turn) return; // another page was opened meanwhile
+}
+
+// Renders the view for the URL's hash. A refresh (`follow`) keeps the old content if it fails.
+async function render(follow = false) {
+  if (!follow) {
+    [turn, shownHead] = [turn + 1, null];
+    main.setAttribute("aria-busy", "true");
+  }
+  const [mine, place, asked_ms] = [turn, route(), performance.now()];
+  try {
+    const [head, status] = await Promise.all([one("eth_getBlockByNumber", "latest", false), isPublic ? null : one("qbft_status")]);
+    const isCurrent = VIEWS[place.name].byBlock && head.hash === shownHead;
+    const content = isCurrent ? null : await contentOf(place, head, status);
+    if (mine !== turn) return;
+    if (content) show(content, follow);
+    shownHead = head.hash;
+    onUpdated(asked_ms, status);
+  } catch (error) {
+    if (!(error instanceof Failed)) reportError(error);
+    if (mine !== turn) return;
+    if (!follow) show(notice("Not available", error), false);
+    onFailed(error);
+  }
+}
+
+// Replaces the page's content. `follow` preserves the focus and scroll position, and leaves
+// unchanged parts alone, so that text in them stays selected.
+function show(content, follow) {
+  const parts = content.flat(Infinity).filter((part) => part !== null && part !== undefined);
   const scrolled = Array.from(main.querySelectorAll(".wide"), (part) => part.scrollLeft);
   const focused = main.contains(document.activeElement) ? document.activeElement.getAttribute("href") : null;
-  main.replaceChildren(...content.flat(Infinity).filter((part) => part !== null && part !== undefined));
+  grow();
+  const before = [...main.children];
+  if (follow && before.length === parts.length) {
+    before.forEach((old, at) => old.isEqualNode(parts[at]) || old.replaceWith(parts[at]));
+  } else main.replaceChildren(...parts);
   main.querySelectorAll(".wide").forEach((part, at) => {
     part.scrollLeft = follow ? (scrolled[at] ?? 0) : 0;
   });
   main.removeAttribute("aria-busy");
   main.dataset.route = location.hash;
-  mark(name);
+  mark(route().name);
   document.title = `${main.querySelector("h1").textContent} – explorer`;
   if (!follow) main.querySelector("h1").focus({ preventScroll: true });
   else if (focused) {
@@ -76,75 +121,76 @@ function mark(name) {
   }
 }
 
-// Schedules a refresh, at most once per REFRESH_MS however fast blocks arrive.
-function refresh() {
-  if (!VIEWS[route().name].live || planned !== null) return;
-  planned = setTimeout(() => {
-    planned = null;
-    render(true);
-  }, REFRESH_MS);
+function onNews() {
+  hasNews = true;
+  wake();
+}
+
+// The only refresh loop. A refresh ends before the next begins, so a slow link delays the page
+// but never freezes it.
+async function keepCurrent() {
+  for (;;) {
+    await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
+    await new Promise((resolve) => {
+      wake = () => resolve(null);
+      setTimeout(resolve, hasNews ? 0 : POLL_MS - REFRESH_MS);
+    });
+    if (main.hasAttribute("aria-busy")) continue; // A page is being opened.
+    hasNews = false;
+    await render(true);
+  }
 }
 
 async function find(event) {
   event.preventDefault();
   const before = location.hash;
   const field = /** @type {HTMLInputElement} */ (document.getElementById("wanted"));
-  const wanted = field.value.trim().toLowerCase().replaceAll(",", "");
-  const [, id] = wanted.match(/^order\s*(?:#|no\.?)?\s*(\d+)$/) ?? [];
+  const wanted = field.value.trim().toLowerCase();
+  const [, id] = wanted.replaceAll(",", "").match(/^order\s*(?:#|no\.?)?\s*(\d+)$/) ?? [];
+  const [hash, height] = [hashOf(wanted), numberOf(wanted.replace(/^block/, ""))];
   if (id) location.hash = `order/${id}`;
-  else if (/^\d+$/.test(wanted)) location.hash = `block/${wanted}`;
-  else if (/^0x[0-9a-f]{40}$/.test(wanted)) location.hash = `address/${wanted}`;
-  else if (/^0x[0-9a-f]{64}$/.test(wanted)) {
+  else if (addressOf(wanted)) location.hash = `address/${addressOf(wanted)}`;
+  else if (hash) {
     // If this request fails, the transaction view reports the error.
-    const found = await one("eth_getBlockByHash", wanted, false).catch(() => null);
-    location.hash = `${found ? "block" : "tx"}/${wanted}`;
-  } else location.hash = `search/${encodeURIComponent(wanted)}`;
+    const found = await one("eth_getBlockByHash", hash, false).catch(() => null);
+    location.hash = `${found ? "block" : "tx"}/${hash}`;
+  } else if (height) location.hash = `block/${height}`;
+  else location.hash = `search/${encodeURIComponent(wanted)}`;
   if (location.hash === before) render();
 }
 
 async function nothing(wanted) {
-  throw new Refused(
-    `“${decodeURIComponent(wanted)}” is not a block number, hash or address. To find an order, type for example “order 4”.`,
-  );
-}
-
-const live = document.getElementById("live");
-
-let isConnected = false;
-
-function onState(isOpen) {
-  isConnected = isOpen;
-  say(isOpen ? "live" : "not connected, trying again", isOpen);
-}
-
-function say(words, isGood) {
-  if (live.textContent === words) return; // Screen readers announce every change.
-  live.textContent = words;
-  live.className = isGood ? "chip good" : "chip bad";
-}
-
-// Shows a warning if the node is connected but the chain has stalled.
-async function look() {
-  const { head } = await one("qbft_status").catch(() => ({}));
-  if (!isConnected || !head) return;
-  const minutes = Math.floor(head.age_s / 60);
-  const since = minutes ? `${minutes} min` : `${Math.round(head.age_s / 10) * 10} s`;
-  if (head.overdue) say(`no block for ${since}`, false);
-  else say("live", true);
+  throw new Refused(`“${wanted}” is not a block number, hash or address. To find an order, type for example “order 4”.`);
 }
 
 async function start() {
   const config = await (await fetch("static/config.json")).json();
   document.getElementById("chain").textContent = `chain ${config.chain_id}`;
   document.getElementById("chain").title = config.client;
+  isPublic = Boolean(config.is_public);
+  // The public port does not serve the methods that these views need.
+  for (const name of isPublic ? ["validators", "pool"] : []) {
+    delete VIEWS[name];
+    document.querySelector(`nav a[href="#${name}"]`).parentElement.remove();
+  }
   await loadInterfaces();
   await findShop();
   addEventListener("hashchange", () => render());
   document.getElementById("search").addEventListener("submit", find);
+  document.querySelector(".skip").addEventListener("click", (event) => {
+    event.preventDefault(); // Following the link would leave the current view.
+    main.focus();
+  });
   await render();
-  listen({ onHead: refresh, onPending: refresh, onState });
-  setInterval(look, LOOK_MS);
-  setInterval(grow, 1_000);
+  listen(onNews);
+  setInterval(() => {
+    grow();
+    showFreshness();
+  }, 1_000);
+  await keepCurrent();
 }
 
-start();
+start().catch((error) => {
+  reportError(error);
+  show(notice("Not available", new Error("The explorer could not start. Reload the page.")), false);
+});

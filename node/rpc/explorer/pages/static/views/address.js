@@ -1,21 +1,24 @@
 // An account's current state and its most recent transactions.
 
 import { decodeCall } from "../abi.js";
+import { blockRequests, hex, keep } from "../blocks.js";
 import { bytes, facts, h, table } from "../dom.js";
-import { ask } from "../rpc.js";
+import { ask, one, Refused } from "../rpc.js";
 import { addressLink, amount, blockLink, code, moment, names, number, transactionLink } from "../show.js";
 import { what } from "./block.js";
 
 const BLOCKS = 200; // Number of blocks scanned per request, newest first.
 const ENOUGH = 25;
-const looked = new Map(); // Caches {from, to, found} by address; blocks are immutable.
+const MAX_GAP = 1_000; // After more new blocks than this, a search begins again at the newest.
+const MAX_SEARCHES = 20;
+// The search for each address. It holds as long as the block `to` has the hash `hash`.
+const searches = new Map();
 
-export async function address(at) {
-  const [balance, nonce, runtime, head] = await ask([
+export async function address(at, { head }) {
+  const [balance, nonce, runtime] = await ask([
     ["eth_getBalance", at, "latest"],
     ["eth_getTransactionCount", at, "latest"],
     ["eth_getCode", at, "latest"],
-    ["eth_blockNumber"],
   ]);
   const size = runtime.length / 2 - 1;
   const name = names.get(at);
@@ -29,59 +32,73 @@ export async function address(at) {
       ["Code", size ? `${number(size)} bytes` : "none"],
     ]),
     h("h2", {}, "Newest transactions"),
-    await transactions(at, Number(head)),
+    transactions(await searchUpTo(at, head)),
     size ? [h("h2", {}, "Code"), bytes(runtime, "Code")] : null,
   ];
 }
 
 // Nodes do not index transactions by account, so the blocks are scanned.
-async function transactions(at, head) {
-  const seen = looked.get(at) ?? { from: head + 1, to: head, found: [] };
-  looked.set(at, seen);
-  seen.found.unshift(...(await between(at, seen.to + 1, head)));
-  seen.to = head;
-  const part = h("div");
-  const show = () => {
-    const rows = seen.found.map(({ tx, block }) => [
-      transactionLink(tx.hash),
-      what(tx, decodeCall(tx.input)),
-      moment(block.timestamp, true),
-      blockLink(block.number),
-      tx.from === at ? ["to ", addressLink(tx.to)] : ["from ", addressLink(tx.from)],
-      amount(tx.value),
-    ]);
-    const columns = [["Hash"], ["What"], ["When"], ["Block", "spare"], ["With"], ["Value", "number"]];
-    const more = h("button", { type: "button", onclick: () => look(more) }, "Look further back");
-    part.replaceChildren(
-      rows.length ? table(columns, rows, "Transactions of the account") : h("p", {}, "None."),
-      h("p", {}, `Searched blocks ${number(seen.from)} to ${number(seen.to)}. `, seen.from > 0 ? more : ""),
-    );
-  };
-  const look = async (button = null) => {
-    if (button) button.disabled = true;
-    const before = seen.found.length;
-    do {
-      const from = Math.max(0, seen.from - BLOCKS);
-      seen.found.push(...(await between(at, from, seen.from - 1)));
-      seen.from = from;
-    } while (button && seen.from > 0 && seen.found.length < before + ENOUGH);
-    show();
-  };
-  if (seen.from > head) await look();
-  else show();
-  return part;
+async function searchUpTo(at, head) {
+  const top = Number(head.number);
+  let search = searches.get(at);
+  if (search?.hash === head.hash) return search;
+  const isRecent = search && search.to < top && top - search.to <= MAX_GAP;
+  if (!isRecent || (await one("eth_getBlockByNumber", hex(search.to), false))?.hash !== search.hash) {
+    const from = Math.max(0, top - BLOCKS + 1);
+    search = { at, from, to: from - 1, found: new Map(), isLooking: false, problem: "" };
+  }
+  await scan(search, search.to + 1, top);
+  return keep(searches, at, Object.assign(search, { to: top, hash: head.hash }), MAX_SEARCHES);
 }
 
-// Returns the account's transactions in a block range, newest first.
-async function between(at, from, to) {
-  const numbers = Array.from({ length: Math.max(0, to - from + 1) }, (_, n) => `0x${(to - n).toString(16)}`);
-  const blocks = await ask(numbers.map((number) => ["eth_getBlockByNumber", number, true]));
-  return blocks
-    .filter((block) => block !== null)
-    .flatMap((block) =>
-      block.transactions
-        .filter((tx) => tx.from === at || tx.to === at)
-        .map((tx) => ({ tx, block: { number: block.number, timestamp: block.timestamp } }))
-        .reverse(),
-    );
+// Adds the account's transactions in a block range to a search.
+async function scan({ at, found }, from, to) {
+  for (const block of await ask(blockRequests(from, to, true))) {
+    for (const tx of block?.transactions ?? []) {
+      if (tx.from === at || tx.to === at) found.set(tx.hash, { ...tx, timestamp: block.timestamp });
+    }
+  }
+}
+
+async function lookFurther(at) {
+  const search = searches.get(at);
+  const before = search.found.size;
+  const update = (changes) => {
+    Object.assign(search, changes);
+    if (searches.get(at) === search) document.querySelector(`[data-search="${at}"]`)?.replaceWith(transactions(search));
+  };
+  update({ isLooking: true, problem: "" });
+  try {
+    while (search.from > 0 && search.found.size < before + ENOUGH && document.querySelector(`[data-search="${at}"]`)) {
+      const from = Math.max(0, search.from - BLOCKS);
+      await scan(search, from, search.from - 1);
+      update({ from });
+    }
+  } catch (error) {
+    if (!(error instanceof Refused)) throw error;
+    search.problem = `Older blocks could not be read: ${error.message}`;
+  } finally {
+    update({ isLooking: false });
+  }
+}
+
+function transactions({ at, from, to, found, isLooking, problem }) {
+  const newestFirst = (a, b) => b.blockNumber - a.blockNumber || b.transactionIndex - a.transactionIndex;
+  const rows = [...found.values()].sort(newestFirst).map((tx) => [
+    transactionLink(tx.hash),
+    what(tx, decodeCall(tx.input)),
+    moment(tx.timestamp, true),
+    blockLink(tx.blockNumber),
+    tx.from === at ? ["to ", addressLink(tx.to)] : ["from ", addressLink(tx.from)],
+    amount(tx.value),
+  ]);
+  const columns = [["Hash"], ["What"], ["When"], ["Block", "spare"], ["With"], ["Value", "number"]];
+  const more = h("button", { type: "button", disabled: isLooking ? "" : null, onclick: () => lookFurther(at) }, "Look further back");
+  return h(
+    "div",
+    { "data-search": at },
+    rows.length ? table(columns, rows, "Transactions of the account") : h("p", {}, "None."),
+    h("p", {}, `Searched blocks ${number(from)} to ${number(to)}. `, from > 0 ? more : ""),
+    problem ? h("p", { class: "notice" }, problem) : null,
+  );
 }

@@ -1,21 +1,25 @@
 // A block: its header, its transactions and the validators that signed it.
 
 import { decodeCall } from "../abi.js";
+import { hex, ofBlock } from "../blocks.js";
 import { facts, h, table } from "../dom.js";
-import { ask, one, Refused } from "../rpc.js";
+import { ask, Failed, one, Refused } from "../rpc.js";
 import { addressLink, amount, code, gwei, moment, number, transactionLink } from "../show.js";
 
-export async function block(wanted) {
-  const isHash = wanted.startsWith("0x") && wanted.length === 66;
-  const found = isHash
-    ? await one("eth_getBlockByHash", wanted, true)
-    : await one("eth_getBlockByNumber", `0x${BigInt(wanted).toString(16)}`, true);
-  if (!found) throw new Refused(`There is no block ${wanted} (yet).`);
-  const [certificate, receipts, head] = await ask([
-    ["qbft_getCommitCertificate", found.number],
-    ["eth_getBlockReceipts", found.number],
-    ["eth_blockNumber"],
-  ]);
+export async function block(wanted, { head }) {
+  const header = wanted.startsWith("0x")
+    ? await one("eth_getBlockByHash", wanted, false)
+    : await one("eth_getBlockByNumber", hex(BigInt(wanted)), false);
+  if (!header) throw new Refused(`There is no block ${wanted} (yet).`);
+  const [found, certificate, receipts] = await ofBlock(header.hash, "content", async () => {
+    const answers = await ask([
+      ["eth_getBlockByNumber", header.number, true],
+      ["qbft_getCommitCertificate", header.number],
+      ["eth_getBlockReceipts", header.number],
+    ]);
+    if (answers[0]?.hash !== header.hash) throw new Failed("The chain changed while the block was read.");
+    return answers;
+  });
   const at = Number(found.number);
   return [
     h("h1", { tabindex: "-1" }, `Block ${number(found.number)}`),
@@ -23,7 +27,7 @@ export async function block(wanted) {
       "p",
       { class: "steps" },
       at > 0 ? h("a", { href: `#block/${at - 1}` }, "← Previous block") : h("span"),
-      at < Number(head) ? h("a", { href: `#block/${at + 1}` }, "Next block →") : h("span"),
+      at < Number(head.number) ? h("a", { href: `#block/${at + 1}` }, "Next block →") : h("span"),
     ),
     facts([
       ["Hash", code(found.hash)],

@@ -3,10 +3,11 @@
 import { decodeEvent } from "../abi.js";
 import { facts, h, table } from "../dom.js";
 import { ask, Refused } from "../rpc.js";
-import { inWords, orderLogs } from "../shop.js";
+import { findShop, hasShop, inWords, orderLogs } from "../shop.js";
 import { addressLink, amount, blockLink, moment, transactionLink } from "../show.js";
 
 export async function order(wanted) {
+  if (!hasShop()) await findShop(); // The shop may have been deployed after the page was opened.
   const logs = await orderLogs(BigInt(wanted));
   if (!logs.length) throw new Refused(`The shop on this chain has no order ${wanted}.`);
   if (decodeEvent(logs[0])?.name !== "OrderPlaced") {

@@ -1,6 +1,7 @@
 // One transaction: decoded call and events, outcome, and why it failed.
 
 import { decodeCall, decodeEvent } from "../abi.js";
+import { ofBlock } from "../blocks.js";
 import { bytes, facts, h } from "../dom.js";
 import { ask, one, Refused } from "../rpc.js";
 import { inWords } from "../shop.js";
@@ -25,7 +26,7 @@ export async function transaction(hash) {
     facts([
       ["Hash", code(tx.hash)],
       ["Outcome", outcome(receipt)],
-      ["Why", failed ? await reason(hash) : (status?.message ?? null)],
+      ["Why", failed ? await reason(hash, receipt.blockHash) : (status?.message ?? null)],
       ["What", what(tx, call)],
       ["Block", receipt ? blockLink(receipt.blockNumber) : null],
       ["From", addressLink(tx.from, true)],
@@ -59,10 +60,10 @@ function outcome(receipt) {
   return h("span", { class: failed ? "bad" : "good" }, failed ? "failed" : "done, final");
 }
 
-async function reason(hash) {
+async function reason(hash, blockHash) {
   try {
     const options = { tracer: "callTracer", tracerConfig: { onlyTopCall: true } };
-    const trace = await one("debug_traceTransaction", hash, options);
+    const trace = await ofBlock(blockHash, hash, () => one("debug_traceTransaction", hash, options));
     if (trace.output?.startsWith(PANIC_SELECTOR)) return `panic code 0x${BigInt(`0x${trace.output.slice(10)}`).toString(16)}`;
     if (!trace.output?.startsWith(ERROR_SELECTOR)) return trace.error;
     const text = trace.output.slice(10);

@@ -6,8 +6,8 @@ import { addressLink, blockLink, number } from "../show.js";
 
 const SHOWN = 20;
 
-export async function validators() {
-  const [status, head, evidence] = await ask([["qbft_status"], ["eth_blockNumber"], ["qbft_getEvidence"]]);
+export async function validators(_, { head, status }) {
+  const [evidence] = await ask([["qbft_getEvidence"]]);
   if (!status.consensus) {
     return [
       h("h1", { tabindex: "-1" }, "Validators"),
@@ -40,7 +40,7 @@ export async function validators() {
       "Validators",
     ),
     h("h2", {}, "Rounds of the newest blocks"),
-    await rounds(Number(head)),
+    await rounds(Number(head.number)),
   ];
 }
 
