@@ -64,7 +64,9 @@ def configured_url(node: Path) -> str:
     path = node / "node.toml"
     rpc = Fields(read_toml(path).get("rpc", {}), f"{path}: rpc")
     url = url_here(rpc.text("host", ""), rpc.integer("port", DEFAULT_PORT, 1, 65_535))
-    token = quote(str(rpc.take("token", "")), safe="")
+    # A node that was started with the variable has no token in its file.
+    secret = rpc.take("token", "") or os.environ.get("CHANDLERY_RPC_TOKEN", "")
+    token = quote(str(secret), safe="")
     return url.replace("://", f"://token:{token}@") if token else url
 
 

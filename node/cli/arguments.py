@@ -29,6 +29,12 @@ def node_argument(arguments: argparse.Namespace) -> str | None:
     return text
 
 
+def node_name(text: str) -> str:
+    """Return the name of a local network's node, given as `node2`, `2` or its path."""
+    name = Path(text.strip()).name.lower()
+    return f"node{name}" if name.isdecimal() else name
+
+
 def add_trust(parser: argparse.ArgumentParser) -> None:
     """Add the options that tell a command what to trust when it verifies proofs.
 

@@ -1,8 +1,8 @@
 """`chandlery network`, `init` and `fault`: manage a local network of node processes.
 
 `fault` asks a supervisor process to kill, pause, resume or restart a component. The
-PostgreSQL-based shop has the same kind of supervisor, so `fault` also works on its
-servers.
+PostgreSQL-based shop has the same kind of supervisor, so these operations also work on
+its servers. `network_nodes` and `link_faults` hold further actions of these commands.
 """
 
 import argparse
@@ -21,6 +21,8 @@ from chandlery.common.commands import (
     print_table,
 )
 from chandlery.node.app.diagnosis import countdown
+from chandlery.node.cli.link_faults import add_link_operations
+from chandlery.node.cli.network_nodes import add_node_actions
 from chandlery.node.cli.network_options import (
     add_network_arguments,
     plan_of,
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from chandlery.node.networks.layout import NodePlace
+    from chandlery.node.networks.link_faults import LinkFaults
 
 
 def configure_init(parser: argparse.ArgumentParser) -> None:
@@ -73,7 +76,7 @@ def _plain(value: object) -> object:
 
 def configure(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery network`."""
-    parser.description = "Start, stop or inspect a local network of validators."
+    parser.description = "Start, stop, change or inspect a local network of validators."
     actions = parser.add_subparsers(metavar="ACTION", required=True)
 
     up = actions.add_parser(
@@ -94,12 +97,17 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
     for name, run, text in (
         ("down", run_down, "stop all nodes and their supervisor"),
-        ("status", run_status, "show each node's process, height and peers"),
+        (
+            "status",
+            run_status,
+            "show each node's process and height, and active faults",
+        ),
     ):
         action = actions.add_parser(name, help=text)
         action.add_argument("directory", type=Path, help="the network's directory")
         add_json_flag(action)
         action.set_defaults(run=run)
+    add_node_actions(actions)
 
 
 def run_up(arguments: argparse.Namespace) -> int:
@@ -147,10 +155,10 @@ def run_up(arguments: argparse.Namespace) -> int:
         run_foreground(directory, places, arguments.keep_alive)
         return 0
     missing = start_background(directory, places, arguments.keep_alive)
-    rows = _status_rows(directory)
+    rows, faults = _status(directory)
     for sentence in (*missing, *_quorum_messages(directory, rows)):
         print(sentence, file=sys.stderr)
-    code = _show(rows, arguments.json)
+    code = _show(directory, rows, faults, arguments.json)
     if not arguments.json:
         _print_next_steps(directory, rows)
     return code
@@ -176,6 +184,7 @@ def _quorum_messages(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[s
     """
     from chandlery.node.chain.validators import quorum
 
+    rows = _validators(rows)
     silent = [row for row in rows if row["silent"]]
     for row in silent:
         yield f"{row['name']} is running, but does not sign: {row['silent']}"
@@ -189,6 +198,10 @@ def _quorum_messages(directory: Path, rows: list[dict[str, Any]]) -> "Iterator[s
         )
     elif signing < len(rows):
         yield "The other validators form a quorum, so the chain continues."
+
+
+def _validators(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [row for row in rows if row.get("role") != "follower"]
 
 
 def _warn_if_slow(place: "NodePlace") -> None:
@@ -213,53 +226,88 @@ def run_down(arguments: argparse.Namespace) -> int:
 
 
 def run_status(arguments: argparse.Namespace) -> int:
-    """Print one row per node. The exit code is 1 if any node does not respond."""
-    return _show(_status_rows(arguments.directory), arguments.json)
+    """Print one row per node, and the active faults. The exit code is 1 if any node
+    does not respond, or if a partition halts the chain.
+    """
+    directory: Path = arguments.directory
+    return _show(directory, *_status(directory), arguments.json)
 
 
-def _show(rows: list[dict[str, Any]], as_json: bool) -> int:
-    healthy = all(row["height"] is not None for row in rows)
+def _show(
+    directory: Path, rows: list[dict[str, Any]], faults: "LinkFaults", as_json: bool
+) -> int:
+    from chandlery.node.networks.roster import unfinished
+
+    halt = _halt_by_partition(rows, faults)
+    healthy = not halt and all(row["height"] is not None for row in rows)
     if as_json:
-        print_json({"nodes": rows, "healthy": healthy})
-    else:
-        print_table(
-            ("node", "state", "pid", "height", "round", "peers", "JSON-RPC"),
-            [
-                [
-                    "-" if row[key] is None else row[key]
-                    for key in ("name", "state", "pid", "height", "round", "peers")
-                ]
-                + [row["url"]]
-                for row in rows
-            ],
-        )
-        for row in rows:
-            if row["fault"]:
-                print(f"{row['name']}: {row['fault']}")
-        for when in {row["starts"] for row in rows if row["starts"]}:
-            print(when)
+        print_json({"nodes": rows, "healthy": healthy, "faults": faults.as_json()})
+        return int(Exit.OK if healthy else Exit.CHECK_FAILED)
+    keys = ("name", "state", "pid", "height", "round", "peers", "url")
+    print_table(
+        ("node", *keys[1:-1], "JSON-RPC"),
+        [["-" if row[key] is None else row[key] for key in keys] for row in rows],
+    )
+    followers = [row["name"] for row in rows if row["role"] == "follower"]
+    notes = [
+        followers and f"followers: {', '.join(followers)}",
+        *(f"{row['name']}: {row['fault']}" for row in rows if row["fault"]),
+        *{row["starts"] for row in rows},
+        *(
+            f"{name} is being added; if that was interrupted, run `chandlery network "
+            f"add {quote(str(directory))}{' --follower' * (role == 'follower')}`"
+            for name, role in unfinished(directory).items()
+        ),
+        *faults.sentences(),
+        halt,
+    ]
+    for note in filter(None, notes):
+        print(note)
     return int(Exit.OK if healthy else Exit.CHECK_FAILED)
 
 
-def _status_rows(directory: Path) -> list[dict[str, Any]]:
+def _halt_by_partition(rows: list[dict[str, Any]], faults: "LinkFaults") -> str:
+    """Return a message if a partition leaves no group with a quorum, or else ""."""
+    from chandlery.node.chain.validators import quorum
+
+    validators = _validators(rows)
+    signing = [
+        r["name"] for r in validators if not (r["height"] is None or r["silent"])
+    ]
+    # The chain may have validators whose directory is lost or elsewhere.
+    newest = max(rows, key=lambda row: -1 if row["height"] is None else row["height"])
+    count = newest["validators"] or max(1, len(validators))
+    most, needed = len(faults.largest_group(signing)), quorum(count)
+    if not faults.partition or most >= needed:
+        return ""
+    return (
+        f"the chain is halted: the largest group has {most} of {count} "
+        f"validators signing, and {needed} are needed"
+    )
+
+
+def _status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
+    """Return a row for each node, and the faults in the links between them."""
     from chandlery.common.jsonrpc import call
     from chandlery.common.processes.children import ControlError
     from chandlery.common.processes.control import CONTROL_SOCKET, call_control
     from chandlery.node.config import load_config
-    from chandlery.node.networks.layout import read_network
+    from chandlery.node.networks.layout import FOLLOWER, VALIDATOR, read_network
+    from chandlery.node.networks.link_faults import LinkFaults
 
     places = read_network(directory)
     try:
-        listed = call_control(directory / CONTROL_SOCKET, "list")["components"]
+        listed = call_control(directory / CONTROL_SOCKET, "list")
     except ControlError:
-        listed = []  # Nodes run by `chandlery start` have no supervisor.
-    processes = {row["name"]: row for row in listed}
+        listed = {}  # Nodes run by `chandlery start` have no supervisor.
+    processes = {row["name"]: row for row in listed.get("components", ())}
     rows = []
     for place in places:
         process = processes.get(place.name, {})
         row: dict[str, Any] = {
             "name": place.name,
             "address": "0x" + place.address.hex(),
+            "role": place.role,
             "url": place.rpc_url,
             "fault": place.fault,
             "state": process.get("state", "not supervised"),
@@ -269,6 +317,7 @@ def _status_rows(directory: Path) -> list[dict[str, Any]]:
             "round": None,
             "peers": None,
             "silent": None,
+            "validators": None,
             "starts": "",
         }
         if process.get("state") != "paused":
@@ -278,13 +327,16 @@ def _status_rows(directory: Path) -> list[dict[str, Any]]:
                 row["height"] = status["head"]["height"]
                 row["round"] = status["consensus"]["round"]
                 row["peers"] = len(status["peers"])
-                if not status["consensus"].get("can_sign", True):
+                row["validators"] = len(status["validators"])
+                is_member = any(member["self"] for member in status["validators"])
+                row["role"] = VALIDATOR if is_member else FOLLOWER
+                if is_member and not status["consensus"].get("can_sign", True):
                     row["silent"] = status["consensus"]["signing"]
                 row["starts"] = countdown(status)
             except CommandError:
                 pass  # Leave the height as None to show that the node did not respond.
         rows.append(row)
-    return rows
+    return rows, LinkFaults(**listed.get("faults", {}))
 
 
 OPERATIONS = {
@@ -307,7 +359,9 @@ restarted database may have to run crash recovery first.
 
 def configure_fault(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `chandlery fault`."""
-    parser.description = "Kill, pause, resume or restart a node or server."
+    parser.description = (
+        "Kill or pause a node or server, or partition or delay a network."
+    )
     parser.add_argument(
         "directory",
         type=Path,
@@ -324,6 +378,7 @@ def configure_fault(parser: argparse.ArgumentParser) -> None:
         )
         add_json_flag(action)
         action.set_defaults(run=run_fault, op=name)
+    add_link_operations(actions)
 
 
 def run_fault(arguments: argparse.Namespace) -> int:

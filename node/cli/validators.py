@@ -27,16 +27,11 @@ from chandlery.common.node_urls import NODE_HELP, rpc_url
 from chandlery.node.app.reachability import hindrance, reaches_itself
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
 from chandlery.node.cli.arguments import account, add_node_argument, node_argument
-from chandlery.node.networks.voting import GAS, Ballots, data_of, send
+from chandlery.node.networks.voting import BEHIND_MAX, Ballots, data_of, endowment, send
 from chandlery.node.primitives.types import Address
 
-ENDOWED_VOTES = 100
 POLL_S = 0.2
 READY_TIMEOUT_S = 30.0
-BEHIND_MAX = 3
-"""Number of blocks by which a node may lag and still count as synced, because the
-newest blocks may be in transit.
-"""
 OPEN_PROPOSAL_REASON = "your last candidate still waits"
 """The contract's revert reason when a validator already has an open proposal."""
 BLOCKS = ("latest", "earliest", "pending", "safe", "finalized")
@@ -335,8 +330,7 @@ def _fund_candidate(arguments: argparse.Namespace, candidate: str) -> None:
     """Send ether from the proposing validator to the candidate. The candidate needs the
     ether to pay transaction fees when it accepts its election and when it votes later.
     """
-    price = int(call(arguments.rpc, "eth_gasPrice"), 16)
-    wei = ENDOWED_VOTES * GAS * price
+    wei = endowment(arguments.rpc)
     if int(call(arguments.rpc, "eth_getBalance", candidate, "latest"), 16) < wei:
         print(
             f"sending {candidate} {wei / 10**18:g} ether from this node's account "

@@ -58,11 +58,13 @@ validators.
 """
 METRICS_ABOVE = 1_000
 MAX_PORT = 65_535
-NODE_NAME = re.compile(r"node\d+\Z")
+NODE_NAME = re.compile(r"node[0-9]+\Z")
 VALIDATOR = "validator"
 FOLLOWER = "follower"
 REMOVED = "removed"
 """The subdirectory that keeps the directories of removed nodes."""
+JOINING = "joining"
+"""The file that holds a node's intended role until `network add` has finished."""
 
 
 class NetworkError(Exception):
@@ -365,9 +367,13 @@ def read_network(directory: Path) -> list[NodePlace]:
         )
     roles = {name: place.role for name, place in described_places(directory).items()}
     return [
-        replace(read_node(node), role=roles.get(node.name, VALIDATOR))
+        replace(read_node(node), role=roles.get(node.name) or _undescribed_role(node))
         for node in sorted(found, key=lambda path: node_number(path.name))
     ]
+
+
+def _undescribed_role(node: Path) -> str:
+    return FOLLOWER if (node / JOINING).exists() else VALIDATOR
 
 
 def node_number(name: str) -> int:

@@ -147,7 +147,11 @@ def check_matches(directory: Path, settings: GivenSettings) -> None:
             f"({actual}), which cannot be changed here: leave it out, or {advice}"
         )
     for place in places:
-        if not place.fault:
+        # A node that was added later has its settings from the other nodes.
+        is_described = place.address in genesis.alloc or place.name in (
+            values.nodes or ()
+        )
+        if is_described and not place.fault:
             _check_node(place, _of_node(settings, place.name))
 
 

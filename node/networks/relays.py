@@ -65,9 +65,16 @@ class RelayMesh:
         self.links: dict[tuple[int, int], Link] = {}
         self._places: Mapping[int, NodePlace] = {}
 
-    async def connect(self, places: Mapping[int, NodePlace]) -> None:
-        """Open the missing relays between these nodes, and close all others."""
-        self._places, pairs = places, list(permutations(places, 2))
+    async def connect(
+        self,
+        places: Mapping[int, NodePlace],
+        only: Iterable[tuple[int, int]] | None = None,
+    ) -> None:
+        """Open the missing relays between these nodes, or `only` between the given
+        pairs of a dialler and a target, and close all others.
+        """
+        pairs = list(permutations(places, 2) if only is None else only)
+        self._places = places
         for pair in self.links.keys() - pairs:
             await self.links.pop(pair).close()
         for dialler, target in pairs:

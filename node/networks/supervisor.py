@@ -29,7 +29,7 @@ from chandlery.common.processes.children import (
     Processes,
     StartError,
 )
-from chandlery.common.processes.component import Component, Program
+from chandlery.common.processes.component import Component, Program, RunState
 from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 from chandlery.common.processes.meter import Meter, is_alive
 from chandlery.common.processes.supervisor import (
@@ -39,7 +39,14 @@ from chandlery.common.processes.supervisor import (
 )
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.validators import quorum
-from chandlery.node.networks.layout import NetworkError, NodePlace
+from chandlery.node.networks.layout import (
+    VALIDATOR,
+    NetworkError,
+    NodePlace,
+    described_places,
+    read_network,
+)
+from chandlery.node.networks.link_faults import FaultRelays, LinkFaults, check_names
 
 
 class ManagedProcess(Component):
@@ -116,6 +123,121 @@ class Supervisor(ComponentSupervisor):
         return f"{name}: ended ({component.exit}), {then}"
 
 
+class NetworkSupervisor(Supervisor):
+    """A supervisor that also adds and removes nodes, and injects faults into links."""
+
+    changes = ("add", "remove", "partition", "delay", "heal")
+    operations = (*Supervisor.operations, *changes)
+
+    def __init__(self, directory: Path, places: Sequence[NodePlace], say: Say) -> None:
+        self._directory = directory
+        self._places = {place.name: place for place in places}
+        self._faults = LinkFaults()
+        self._relays = FaultRelays(directory)
+        self._changing = asyncio.Lock()
+        super().__init__(directory, [self._process(place) for place in places], say)
+
+    def _process(self, place: NodePlace) -> ManagedProcess:
+        return ManagedProcess(
+            name=place.name,
+            role=place.role,
+            command=[*PYTHON_MODULE, "chandlery", "start", str(place.directory)],
+            log_path=place.directory / "logs" / "node.log",
+            environment={
+                "PYTHONUNBUFFERED": "1",
+                "CHANDLERY_P2P_ROUTES": str(self._relays.path_for(place.name)),
+            },
+        )
+
+    async def start(self) -> None:
+        """Delete the routes that a killed supervisor has left, and start all nodes."""
+        await self._apply(LinkFaults())
+        await super().start()
+
+    async def _stop_all(self) -> list[str]:
+        async with self._changing:
+            stopped = await super()._stop_all()
+            await self._apply(LinkFaults())
+        return stopped
+
+    async def handle(self, op: str, request: dict[str, Any]) -> dict[str, Any]:
+        """Handle one request from the control socket."""
+        if op == "list":
+            self._read_roles()
+            return await super().handle(op, request) | {
+                "faults": self._faults.as_json()
+            }
+        if op not in self.changes:
+            return await super().handle(op, request)
+        async with self._changing:
+            if self._told_to_stop.is_set():
+                raise ControlError("the network is stopping")
+            await self._change(op, request)
+            return {"faults": self._faults.as_json(), "routes": self._relays.routes}
+
+    def _read_roles(self) -> None:
+        """Take the roles from descriptor.json, which `network add` keeps current."""
+        if any(c.role != VALIDATOR for c in self.components.values()):
+            for name, place in described_places(self._directory).items():
+                if name in self.components:
+                    self.components[name].role = place.role
+
+    async def _change(self, op: str, request: dict[str, Any]) -> None:
+        faults, names = self._faults, list(self._places)
+        match op:
+            case "partition":
+                await self._apply(faults.partitioned(request["groups"], names))
+            case "delay":
+                check_names(request["nodes"], names)
+                await self._apply(faults.delayed(request["delay_ms"], request["nodes"]))
+            case "heal":
+                await self._apply(LinkFaults())
+            case "add":
+                await self._add(request["component"], request["beside"])
+            case "remove" if (name := request["component"]) in self._places:
+                await self.discard(name)
+                del self._places[name]
+                await self._apply(faults.without_node(name))
+                self.say(f"{name}: removed")
+
+    async def _add(self, name: str, beside: str) -> None:
+        """Run a node of the network's directory, on the side of the node `beside`."""
+        if name not in self._places:
+            places = {place.name: place for place in read_network(self._directory)}
+            self._places[name] = places[name]
+            self.adopt(self._process(places[name]))
+        await self._apply(self._faults.with_node(name, beside))
+        if self.components[name].state in (RunState.STOPPED, RunState.DEAD):
+            self._forget_restart(name)
+            await self._start_one(self.components[name])
+
+    async def _apply(self, faults: LinkFaults) -> None:
+        """Put faults into force. After an error, the earlier ones stay in force."""
+        places = list(self._places.values())
+        try:
+            await self._relays.apply(faults, places)
+        except OSError:
+            await self._relays.apply(self._faults, places)
+            raise
+        if faults != self._faults:
+            self.say("; ".join(faults.sentences()) or "no partition or delay")
+        self._faults = faults
+
+
+def active_faults(directory: Path) -> LinkFaults:
+    """Return the faults in a running network's links. Raises ControlError if no
+    supervisor runs, or if it is too old to change its network.
+    """
+    answer = call_control(directory / CONTROL_SOCKET, "list", sampled=False)
+    if "faults" not in answer:
+        where = quote(str(directory))
+        raise ControlError(
+            f"an earlier release runs this network; restart it with `chandlery network "
+            f"down {where}` and `chandlery network up {where}`"
+        )
+    return LinkFaults(**answer["faults"])
+
+
 START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 20.0
 POLL_S = 0.1
@@ -127,7 +249,7 @@ def run_foreground(
 ) -> None:
     """Run and supervise the nodes as child processes, until SIGINT or SIGTERM."""
     reopen_on_hangup()
-    supervisor = Supervisor(directory, _processes(places), _say)
+    supervisor = NetworkSupervisor(directory, places, _say)
 
     def ready() -> None:
         for place in places:
@@ -197,19 +319,6 @@ def stop_background(directory: Path) -> list[str]:
     return running
 
 
-def _processes(places: Sequence[NodePlace]) -> list[ManagedProcess]:
-    return [
-        ManagedProcess(
-            name=place.name,
-            role="validator",
-            command=[*PYTHON_MODULE, "chandlery", "start", str(place.directory)],
-            log_path=place.directory / "logs" / "node.log",
-            environment={"PYTHONUNBUFFERED": "1"},
-        )
-        for place in places
-    ]
-
-
 def is_running(directory: Path) -> bool:
     """Return whether a supervisor responds on the directory's control socket."""
     try:
@@ -240,6 +349,7 @@ def _wait_until_answering(
 ) -> list[str]:
     deadline = time.monotonic() + START_TIMEOUT_S
     waiting, refused = list(places), dict[str, str]()
+    validators = {place.name for place in places if place.role == VALIDATOR}
     while waiting:
         waiting = [place for place in waiting if not _answers(place.rpc_url)]
         if supervisor.poll() is not None:
@@ -250,7 +360,7 @@ def _wait_until_answering(
             for place in waiting:
                 tail = _tail(place.directory / "logs" / "node.log")
                 refused.setdefault(place.name, f"{place.name} does not answer:\n{tail}")
-        if refused and len(places) - len(refused) < quorum(len(places)):
+        if refused and len(validators - refused.keys()) < quorum(len(validators)):
             raise NetworkError("\n".join(refused.values()))
         waiting = [place for place in waiting if place.name not in refused]
         time.sleep(POLL_S)
@@ -267,7 +377,7 @@ def _refusals(directory: Path, waiting: Sequence[NodePlace]) -> dict[str, str]:
         return {}  # The supervisor is not listening yet.
     ended = {row["name"] for row in rows if row["state"] == "dead"}
     return {
-        place.name: f"{place.name}: {_exit_reason(place.directory / 'logs/node.log')}"
+        place.name: f"{place.name}: {exit_reason(place.directory / 'logs/node.log')}"
         for place in waiting
         if place.name in ended
     }
@@ -282,7 +392,7 @@ def _answers(url: str) -> bool:
     return True
 
 
-def _exit_reason(path: Path) -> str:
+def exit_reason(path: Path) -> str:
     """Return the error with which a node exited, or else the tail of its log."""
     tail = _tail(path)
     try:

@@ -35,6 +35,15 @@ class Ballots:
         words = words_of(self._call(data_of("get_candidates()")))
         return ["0x" + word[-40:] for word in words[2:]]
 
+    def validators(self) -> list[str]:
+        """Return the validators that sign the block after this one."""
+        words = words_of(self._call(data_of("get_validators()")))
+        return ["0x" + word[-40:] for word in words[2:]]
+
+    def proposal(self, validator: str) -> str:
+        """Return the last candidate that a validator has proposed."""
+        return "0x" + self._call(data_of("proposed_by(address)", validator))[-40:]
+
     def count(self, subject: str) -> int:
         """Return the number of votes to add a candidate, or to remove a validator."""
         return int(self._call(data_of("votes_on(address)", subject)), 16)
@@ -87,6 +96,16 @@ def words_of(data: str) -> list[str]:
 GAS = 500_000
 RECEIPT_TIMEOUT_S = 60.0
 RECEIPT_POLL_S = 0.2
+ENDOWED_VOTES = 100
+BEHIND_MAX = 3
+"""Number of blocks by which a node may lag and still count as synced, because the
+newest blocks may be in transit.
+"""
+
+
+def endowment(url: str) -> int:
+    """Return the wei with which a candidate can pay for accepting and for voting."""
+    return ENDOWED_VOTES * GAS * int(call(url, "eth_gasPrice"), 16)
 
 
 def send(

@@ -1,0 +1,162 @@
+"""`chandlery fault DIR partition`, `delay` and `heal`: faults in the links between the
+nodes of a local network.
+"""
+
+import argparse
+import re
+import sys
+from decimal import Decimal
+from pathlib import Path
+from shlex import quote
+from typing import TYPE_CHECKING, Any
+
+from chandlery.common.commands import CommandError, Exit, add_json_flag, print_json
+from chandlery.node.cli.arguments import node_name
+
+if TYPE_CHECKING:
+    from chandlery.node.networks.link_faults import LinkFaults
+
+RECONNECT_TIMEOUT_S = 30.0
+POLL_S = 0.2
+_DURATION = re.compile(r"([0-9]{1,9})|([0-9]{0,9}\.?[0-9]{1,9}) ?(ms|s)")
+
+
+def add_link_operations(actions: Any) -> None:
+    """Add these operations to the subparsers of `chandlery fault`."""
+    partition = actions.add_parser(
+        "partition", help="split a local network into groups that cannot communicate"
+    )
+    partition.add_argument(
+        "groups",
+        nargs="+",
+        metavar="GROUP",
+        help="nodes joined by commas, such as node1,node2; the unlisted nodes form "
+        "one more group, and an earlier partition is replaced",
+    )
+    delay = actions.add_parser(
+        "delay", help="delay the messages between a local network's nodes"
+    )
+    delay.add_argument(
+        "delay",
+        metavar="MS",
+        help="the one-way delay, such as 200, 200ms or 0.2s; at most 1s, and 0 ends it",
+    )
+    delay.add_argument(
+        "nodes",
+        nargs="*",
+        metavar="NAME",
+        help="the nodes whose links are delayed (default: all); a link has the "
+        "greater delay of its two nodes",
+    )
+    heal = actions.add_parser("heal", help="end the partition and all delays")
+    for op, parser in (("partition", partition), ("delay", delay), ("heal", heal)):
+        add_json_flag(parser)
+        parser.set_defaults(run=run, op=op)
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Change the faults, and return once the nodes' connections reflect them."""
+    from chandlery.common.processes.control import call_control, socket_in
+    from chandlery.node.networks.link_faults import LinkFaults
+    from chandlery.node.networks.supervisor import active_faults
+
+    directory: Path = arguments.directory
+    request, socket = _request(arguments), socket_in(directory)
+    if socket.parent != directory:
+        raise CommandError(
+            f"{arguments.op} works only on a local network; `chandlery bench faults` "
+            "lists the faults that the benchmark injects into centralized topologies"
+        )
+    active_faults(directory)
+    answer = call_control(socket, arguments.op, **request)
+    faults = LinkFaults(**answer["faults"])
+    stopped = {
+        row["name"]: row["state"]
+        for row in call_control(socket, "list", sampled=False)["components"]
+        if row["state"] != "running"
+    }
+    _wait_for_links(directory, faults, answer["routes"], set(stopped))
+    if arguments.json:
+        print_json({"op": arguments.op, "faults": faults.as_json()})
+        return int(Exit.OK)
+    fault = f"chandlery fault {quote(str(directory))}"
+    lines = faults.sentences()
+    print("\n".join(lines) or "no partition or delay is active")
+    if lines:
+        print(f"run `{fault} heal` to end {'them' if lines[1:] else 'it'}")
+    for name, state in stopped.items():
+        remedy = "resume" if state == "paused" else "restart"
+        print(f"{name} is {state} until you run `{fault} {remedy} {name}`")
+    return int(Exit.OK)
+
+
+def _request(arguments: argparse.Namespace) -> dict[str, Any]:
+    if arguments.op == "partition":
+        return {"groups": read_groups(arguments.groups)}
+    if arguments.op == "delay":
+        nodes = [name for group in read_groups(arguments.nodes) for name in group]
+        return {"delay_ms": read_delay(arguments.delay), "nodes": nodes}
+    return {}
+
+
+def read_groups(words: list[str]) -> list[list[str]]:
+    """Split the words into groups of names. A space next to a comma is ignored, and
+    `|` separates groups as it does in the output of `network status`.
+    """
+    text = re.sub(r"\s*,\s*", ",", " ".join(words).replace("|", " "))
+    return [[node_name(n) for n in group.split(",") if n] for group in text.split()]
+
+
+def read_delay(text: str) -> int:
+    """Return a delay in whole milliseconds. Raises CommandError."""
+    if match := _DURATION.fullmatch(text.strip().lower()):
+        ms = Decimal(match[1] or match[2]) * (1000 if match[3] == "s" else 1)
+        if ms == int(ms):
+            return int(ms)
+    raise CommandError("the delay must be whole milliseconds, such as 200ms or 0.2s")
+
+
+def _wait_for_links(
+    directory: Path,
+    faults: "LinkFaults",
+    routes: dict[str, list[str]],
+    stopped: set[str],
+) -> None:
+    """Wait until no connection bypasses its relay, and the validators that may reach
+    each other are connected. Warn if that does not happen in time.
+    """
+    from chandlery.common.timing import wait_until
+    from chandlery.node.networks.layout import read_network
+    from chandlery.node.networks.membership import status_of
+
+    places = [place for place in read_network(directory) if place.name not in stopped]
+    names = {f"0x{place.address.hex()}": place.name for place in places}
+
+    def is_settled(name: str, status: dict[str, Any] | None) -> bool:
+        if status is None:
+            return False
+        relays = dict(line.split("@") for line in routes.get(name, ()))
+        peers = {peer["address"]: peer for peer in status["peers"]}
+        members = {row["address"] for row in status["validators"]}
+        for address, other in names.items():
+            if (peer := peers.get(address)) is None:
+                is_expected = other != name and {address, status["node"]} <= members
+                if is_expected and not faults.is_cut(name, other):
+                    return False
+            elif faults.is_cut(name, other) or not (
+                peer["inbound"] or relays.get(address) in (None, peer["endpoint"])
+            ):
+                return False
+        return True
+
+    def are_settled() -> bool:
+        return all(is_settled(place.name, status_of(place)) for place in places)
+
+    try:
+        wait_until(are_settled, "the links", RECONNECT_TIMEOUT_S, POLL_S)
+    except TimeoutError:
+        print(
+            f"warning: after {RECONNECT_TIMEOUT_S:g} s, not all nodes have reconnected "
+            f"accordingly; run `chandlery doctor {quote(str(directory))}`",
+            file=sys.stderr,
+        )

@@ -1,0 +1,167 @@
+"""The partition and the delays that are in force between a local network's nodes.
+
+    faults = LinkFaults().partitioned([["node1", "node2"]], names).delayed(200, [])
+    await relays.apply(faults, places)
+
+Only the links that a fault affects pass through relays. The supervisor lists those
+relays in one file per node, which the node follows while it runs (`p2p.routes`).
+Without a fault there are no relays and no files. Faults end with their supervisor.
+"""
+
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import permutations
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.documents import did_you_mean, write_file
+from chandlery.common.processes.children import ControlError
+from chandlery.node.networks.layout import NodePlace, node_number
+from chandlery.node.networks.relays import RelayMesh
+
+ROUTES = "routes"
+"""The subdirectory of a network that holds each node's routes during a fault."""
+MAX_DELAY_MS = 1_000
+"""Maximum one-way delay. With more, the handshake between two peers would time out, and
+the delay would act as a partition.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class LinkFaults:
+    """A description of the active faults. Its methods raise ControlError."""
+
+    partition: Sequence[Sequence[str]] = ()
+    """The groups of nodes that cannot reach each other. Each node is in one of them."""
+    delay_ms: int = 0
+    """The one-way delay of the nodes that have no delay of their own."""
+    node_delays_ms: Mapping[str, int] = field(default_factory=dict)
+
+    def partitioned(
+        self, groups: Sequence[Sequence[str]], names: Sequence[str]
+    ) -> "LinkFaults":
+        """Replace the partition. The unlisted ones of `names` form one more group."""
+        listed = [name for group in groups for name in group]
+        check_names(listed, names)
+        if twice := [name for name in names if listed.count(name) > 1]:
+            raise ControlError(f"{twice[0]} is listed twice")
+        rest = [name for name in names if name not in listed]
+        sides = [sorted(group, key=node_number) for group in (*groups, rest) if group]
+        if len(sides) < 2:
+            raise ControlError("all nodes are in one group; leave at least one out")
+        return replace(self, partition=sides)
+
+    def delayed(self, ms: int, nodes: Sequence[str]) -> "LinkFaults":
+        """Set the delay of `nodes`, or of all nodes if none is given."""
+        if not 0 <= ms <= MAX_DELAY_MS:
+            raise ControlError(f"the delay must be between 0 and {MAX_DELAY_MS} ms")
+        if not nodes:
+            return replace(self, delay_ms=ms, node_delays_ms={})
+        own = {**self.node_delays_ms, **dict.fromkeys(nodes, ms)}
+        return replace(
+            self, node_delays_ms={n: v for n, v in own.items() if v != self.delay_ms}
+        )
+
+    def with_node(self, name: str, beside: str) -> "LinkFaults":
+        """Put a node that is in no group into the group of the node `beside`."""
+        if not self.partition or self._side(name) is not None:
+            return self
+        side = self._side(beside) or 0
+        groups = [list(group) for group in self.partition]
+        groups[side].append(name)
+        return replace(self, partition=groups)
+
+    def without_node(self, name: str) -> "LinkFaults":
+        """Forget a node. A partition ends if only one of its groups is left."""
+        groups = [[n for n in group if n != name] for group in self.partition]
+        groups = [group for group in groups if group]
+        delays = {n: ms for n, ms in self.node_delays_ms.items() if n != name}
+        return LinkFaults(groups if len(groups) > 1 else (), self.delay_ms, delays)
+
+    def is_cut(self, one: str, other: str) -> bool:
+        """Return whether the partition separates two nodes."""
+        return self._side(one) != self._side(other)
+
+    def delay_between(self, one: str, other: str) -> int:
+        """Return a link's one-way delay in ms: the greater of its two nodes' delays."""
+        return max(self.node_delays_ms.get(n, self.delay_ms) for n in (one, other))
+
+    def largest_group(self, names: Sequence[str]) -> list[str]:
+        """Return the most of the given nodes that can all reach each other."""
+        groups = self.partition or [names]
+        return max(([n for n in names if n in group] for group in groups), key=len)
+
+    def sentences(self) -> list[str]:
+        """Describe each active fault in one line."""
+        lines = []
+        if self.partition:
+            lines.append(f"partition: {' | '.join(map(','.join, self.partition))}")
+        if self.delay_ms:
+            which = "the other nodes" if self.node_delays_ms else "all nodes"
+            lines.append(f"delay: {self.delay_ms} ms each way on the links of {which}")
+        own = [
+            f"delay: {ms} ms each way on the links of {name}"
+            for name, ms in self.node_delays_ms.items()
+        ]
+        return own + lines
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the keyword arguments from which an equal object is constructed."""
+        return {
+            "partition": [list(group) for group in self.partition],
+            "delay_ms": self.delay_ms,
+            "node_delays_ms": dict(self.node_delays_ms),
+        }
+
+    def _side(self, name: str) -> int | None:
+        sides = enumerate(self.partition)
+        return next((at for at, group in sides if name in group), None)
+
+
+def check_names(given: Sequence[str], names: Sequence[str]) -> None:
+    """Raise ControlError unless each given name is one of a network's `names`."""
+    for name in given:
+        if name not in names:
+            # Any other text could be a misplaced secret.
+            shown = f" '{name}'" if name.isalnum() and len(name) <= 12 else " so named"
+            raise ControlError(f"there is no node{shown}; {did_you_mean(name, names)}")
+
+
+class FaultRelays:
+    """Puts relays into the links that faults affect. Use it on one event loop."""
+
+    def __init__(self, directory: Path) -> None:
+        self._folder = directory.absolute() / ROUTES
+        self._mesh = RelayMesh()
+        self.routes: dict[str, list[str]] = {}
+        """The peer lines of the relays through which each node dials."""
+
+    def path_for(self, name: str) -> Path:
+        """Return the value of a node's setting `p2p.routes`."""
+        return self._folder / name
+
+    async def apply(self, faults: LinkFaults, places: Sequence[NodePlace]) -> None:
+        """Open, set and close relays so that exactly these faults are in force."""
+        nodes = {node_number(place.name): place for place in places}
+        pairs = {
+            (node_number(a.name), node_number(b.name)): (a.name, b.name)
+            for a, b in permutations(places, 2)
+            if faults.is_cut(a.name, b.name) or faults.delay_between(a.name, b.name)
+        }
+        await self._mesh.connect(nodes, pairs)
+        for pair, link in self._mesh.links.items():
+            link.delay_s = faults.delay_between(*pairs[pair]) / 1000
+            if not faults.is_cut(*pairs[pair]):
+                link.mend()
+            elif not link.is_cut:
+                # A direct link closes when it is cut, so a relayed one does the same.
+                link.cut()
+                link.drop()
+        self.routes = {p.name: self._mesh.peers_of(at) for at, p in nodes.items()}
+        if not pairs:
+            shutil.rmtree(self._folder, ignore_errors=True)
+            return
+        self._folder.mkdir(exist_ok=True)
+        for name, lines in self.routes.items():
+            write_file(self.path_for(name), "".join(f"{line}\n" for line in lines))

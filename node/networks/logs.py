@@ -1,0 +1,95 @@
+"""Reads the logs of a local network's nodes as one stream, in the order of time.
+
+logs = NetworkLogs(DIR, names=[])
+entries = logs.recent(20)
+entries = logs.news()  # Call this repeatedly to follow the logs.
+"""
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+from chandlery.node.networks.layout import NODE_NAME
+
+Entry = dict[str, Any]
+"""A node's JSON log line with the added key `node`. Other output has only `message`."""
+READ_BYTES = 4 << 20
+"""Maximum number of bytes read from one log at a time."""
+
+
+class NetworkLogs:
+    """The logs of the named nodes, or of all nodes, including those added later."""
+
+    def __init__(self, directory: Path, names: list[str]) -> None:
+        self._directory, self._names = directory, names
+        self._positions: dict[str, tuple[int, int]] = {}
+        """The inode of each node's log, and the offset of its first unread line."""
+        self._times: dict[str, str] = {}
+
+    def recent(self, count: int) -> list[Entry]:
+        """Return the last `count` entries of each node."""
+        entries = [e for name in self._nodes() for e in self._read(name, count)]
+        return _in_order(entries)
+
+    def news(self) -> list[Entry]:
+        """Return the entries that were written since the last call."""
+        return _in_order([e for name in self._nodes() for e in self._read(name)])
+
+    def _nodes(self) -> list[str]:
+        found = (path.name for path in self._directory.glob("node*"))
+        return self._names or sorted(filter(NODE_NAME.match, found))
+
+    def _read(self, name: str, last: int | None = None) -> list[tuple[str, Entry]]:
+        """Return a node's new entries, or its `last` entries, each with its time."""
+        try:
+            file = (self._directory / name / "logs" / "node.log").open("rb")
+        except FileNotFoundError:
+            return []  # The node has not started yet, or was removed.
+        with file:
+            status = os.fstat(file.fileno())
+            inode, offset = self._positions.get(name, (status.st_ino, 0))
+            if inode != status.st_ino or offset > status.st_size:
+                offset = 0  # The log was rotated.
+            if last is not None and status.st_size > READ_BYTES:
+                file.seek(status.st_size - READ_BYTES)
+                offset = file.tell() + len(file.readline())
+            file.seek(offset)
+            data = file.read(READ_BYTES)
+        # An unfinished line is left for the next call, unless it fills the buffer.
+        end = data.rfind(b"\n") + 1 or (len(data) == READ_BYTES) * READ_BYTES
+        self._positions[name] = status.st_ino, offset + end
+        lines = [line for line in data[:end].splitlines() if line.strip()]
+        if last is not None:
+            lines = lines[max(0, len(lines) - last) :]
+        return [self._parse(name, line.decode(errors="replace")) for line in lines]
+
+    def _parse(self, name: str, line: str) -> tuple[str, Entry]:
+        try:
+            entry = json.loads(line)
+        except ValueError:
+            entry = None
+        if not (isinstance(entry, dict) and "message" in entry):
+            entry = {"message": line}
+        # A line without a time, such as part of a traceback, follows the line before.
+        at = self._times[name] = str(entry.get("at", self._times.get(name, "")))
+        return at, {"node": name, **entry}
+
+
+def _in_order(timed: list[tuple[str, Entry]]) -> list[Entry]:
+    return [entry for _, entry in sorted(timed, key=lambda item: item[0])]
+
+
+def format_entry(entry: Entry) -> str:
+    """Return an entry as text in which every line starts with the node's name."""
+    time = str(entry.get("at", "")).partition("T")[2]
+    head = f"{time} {entry.get('level', '')!s:<7} " if time else ""
+    details = "".join(
+        f" {key}={entry[key]}" for key in ("height", "round", "peer") if key in entry
+    )
+    text = f"{head}{entry['message']}{details}\n{entry.get('traceback', '')}"
+    # A peer's words may be quoted in a log, and must not control the terminal.
+    return "\n".join(
+        f"{entry['node']:<6} " + "".join(c if c.isprintable() else " " for c in line)
+        for line in text.splitlines()
+    )

@@ -1,0 +1,244 @@
+"""Changes the files of a local network when a node joins or leaves it.
+
+`node.networks.membership` calls these functions, each of which may be repeated.
+"""
+
+import shutil
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from shlex import quote
+from typing import Any
+
+from chandlery.common.documents import read_json, write_json
+from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.node_urls import configured_url
+from chandlery.common.ports import free_ports, is_taken
+from chandlery.node.chain.genesis import load_genesis
+from chandlery.node.config import SECTIONS, NodeConfig, load_config
+from chandlery.node.networks.layout import (
+    FOLLOWER,
+    JOINING,
+    MAX_NODES,
+    MAX_PORT,
+    NODE_NAME,
+    REMOVED,
+    VALIDATOR,
+    NetworkError,
+    NodePlace,
+    change_settings,
+    described_places,
+    node_number,
+    read_network,
+    read_node,
+    whole_one,
+    write_descriptor,
+    write_node,
+)
+from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.primitives.types import hex_data
+from chandlery.node.transport.settings import Invitations
+
+STAGING = ".adding"
+"""The subdirectory in which a new node is built, so that it appears whole."""
+LISTENERS = ("p2p", "rpc", "metrics")
+NOT_SHARED = ("p2p.peers", "p2p.address", "p2p.routes", "public.")
+
+
+def known_nodes(directory: Path) -> list[NodePlace]:
+    """Return a network's nodes in order, including those whose directory is lost."""
+    places = described_places(directory) | {p.name: p for p in read_network(directory)}
+    return [places[name] for name in sorted(places, key=node_number)]
+
+
+def unfinished(directory: Path) -> dict[str, str]:
+    """Return the intended role of each node whose addition has not finished."""
+    return {
+        path.parent.name: FOLLOWER if path.read_text() == FOLLOWER else VALIDATOR
+        for path in sorted(directory.glob(f"node*/{JOINING}"))
+    }
+
+
+def name_to_add(directory: Path, name: str | None, role: str) -> str:
+    """Return the node that `network add` is about. Raises NetworkError."""
+    where, places = quote(str(directory)), known_nodes(directory)
+    used = [place.name for place in places]
+    removed = [
+        p.name for p in (directory / REMOVED).glob("*") if NODE_NAME.match(p.name)
+    ]
+    if name is None:
+        for other, intended in unfinished(directory).items():
+            if intended == role:
+                return other
+            flag = " --follower" if intended == FOLLOWER else ""
+            raise NetworkError(
+                f"adding {other} as a {intended} was interrupted; finish it with "
+                f"`chandlery network add {where}{flag}`, or undo it with `chandlery "
+                f"network remove {where} {other}`"
+            )
+        name = f"node{max(map(node_number, used + removed)) + 1}"
+    if not NODE_NAME.match(name) or name != f"node{node_number(name) % 1_000 or 1}":
+        raise NetworkError("a node's name must be one of node1 to node999")
+    if name in removed:
+        raise NetworkError(f"{name} was removed; leave the name out to add a new node")
+    if name in used and not (directory / name).exists():
+        raise NetworkError(
+            f"{name} has lost its directory; `chandlery network remove {where} {name}` "
+            "removes the node"
+        )
+    if name not in used and len(used) >= MAX_NODES:
+        raise NetworkError(f"a local network has at most {MAX_NODES} nodes")
+    return name
+
+
+def create_node(
+    source: NodePlace, name: str, role: str, say: Callable[[str], None]
+) -> NodePlace:
+    """Create the directory of a new node beside the running node `source`."""
+    directory = source.directory.parent
+    staging, others = directory / STAGING, _readable(directory)
+    shutil.rmtree(staging, ignore_errors=True)
+    staging.mkdir()
+    try:
+        node = staging / name
+        settings = _new_settings(others, name)
+        settings["p2p.peers"] = [place.line for place in others]
+        write_node(
+            node, PrivateKey.generate(), settings, load_genesis(source.directory)
+        )
+        for other in others:
+            Invitations(node).allow(other.address)
+        if _lacks_history(source):
+            say(f"copying the state of {source.name}, which does not keep all blocks")
+            _copy_state(source, node)
+        if (shop := source.directory / "shop.json").exists():
+            shutil.copyfile(shop, node / shop.name)
+        (node / JOINING).write_text(role)
+        node.rename(directory / name)
+    finally:
+        shutil.rmtree(staging)
+    return replace(read_node(directory / name), role=FOLLOWER)
+
+
+def _readable(directory: Path) -> list[NodePlace]:
+    return [place for place in read_network(directory) if not place.fault]
+
+
+def _config(place: NodePlace) -> NodeConfig:
+    return load_config(place.directory, environment={})
+
+
+def _new_settings(others: Sequence[NodePlace], name: str) -> dict[str, Any]:
+    """Return the settings that most nodes have, with ports of the new node's own."""
+    configs = {node_number(place.name): _config(place) for place in others}
+    counts = Counter(
+        (f"{section}.{key}", tuple(value) if isinstance(value, list) else value)
+        for config in configs.values()
+        for section, defaults in SECTIONS.items()
+        for key, value in asdict(getattr(config, section)).items()
+        if value != getattr(defaults(), key)
+    )
+    settings = {
+        key: value
+        for (key, value), count in counts.items()
+        if 2 * count > len(others) and not key.startswith(NOT_SHARED)
+    }
+    taken = {
+        getattr(config, section).port
+        for config in configs.values()
+        for section in (*LISTENERS, "public")
+    }
+    for section in LISTENERS:
+        host = settings.get(f"{section}.host", SECTIONS[section]().host)
+        # Consecutive ports are continued, so that node5 listens after node4.
+        firsts = {getattr(c, section).port - at for at, c in configs.items()}
+        port = min(firsts) + node_number(name)
+        is_next = len(firsts) == 1 and 1_024 <= port <= MAX_PORT
+        if not is_next or port in taken or is_taken(host, port):
+            # A node that is down has left its ports free, so they are skipped.
+            while (port := free_ports(1, host)[0]) in taken:
+                pass
+        settings[f"{section}.port"] = port
+        taken.add(port)
+    return settings
+
+
+def _lacks_history(source: NodePlace) -> bool:
+    """Return whether a new node may be unable to get every block from this node."""
+    url = configured_url(source.directory)
+    if not int(call(url, "eth_blockNumber"), 16):
+        return False
+    if not _config(source).storage.keep_blocks:
+        with suppress(RpcAnswerError):  # A node refuses requests for pruned blocks.
+            return call(url, "eth_getBlockByNumber", "0x1", False) is None
+    return True
+
+
+def _copy_state(source: NodePlace, node: Path) -> None:
+    from chandlery.node.app.restore import staged_snapshot
+    from chandlery.node.app.snapshot import take_snapshot
+
+    file, executor = (
+        node.parent / "snapshot",
+        load_config(node, environment={}).executor,
+    )
+    take_snapshot(_config(source), file)
+    with staged_snapshot(file, node, load_genesis(node), executor) as staged:
+        staged.install(distrust_log=False)
+
+
+def introduce(directory: Path, new: NodePlace) -> None:
+    """Make every other node admit a node, and dial it after a restart."""
+    for place in _readable(directory):
+        if place.name != new.name:
+            Invitations(place.directory).allow(new.address)
+            _set_peer(place, new, is_listed=True)
+
+
+def retire(directory: Path, old: NodePlace) -> None:
+    """Make the other nodes forget a stopped node, and move its directory away."""
+    for place in _readable(directory):
+        if place.name != old.name:
+            Invitations(place.directory).revoke(old.address)
+            _set_peer(place, old, is_listed=False)
+    if old.directory.exists():
+        (directory / REMOVED).mkdir(exist_ok=True)
+        old.directory.rename(directory / REMOVED / old.name)
+
+
+def _set_peer(place: NodePlace, peer: NodePlace, is_listed: bool) -> None:
+    before, start = _config(place).p2p.peers, f"{hex_data(peer.address)}@"
+    others = [line for line in before if not line.lower().startswith(start)]
+    if (len(others) < len(before)) != is_listed:
+        peers = [*others, peer.line] if is_listed else others
+        change_settings(place.directory / "node.toml", {"p2p.peers": peers})
+
+
+def publish(
+    directory: Path, places: Sequence[NodePlace], validators: Collection[str]
+) -> None:
+    """List the nodes in descriptor.json and in the storefront's shop.json files.
+    `validators` holds the addresses that the chain has as validators.
+    """
+    places = [
+        replace(p, role=VALIDATOR if hex_data(p.address) in validators else FOLLOWER)
+        for p in sorted(places, key=lambda place: node_number(place.name))
+    ]
+    names = [place.name for place in places]
+    removed = [path.name for path in (directory / REMOVED).glob("node*")]
+    gone = {*described_places(directory), *removed} - set(names)
+    for path in (*directory.glob("shop.json"), *directory.glob("node*/shop.json")):
+        shop = read_json(path)
+        if isinstance(shop, dict) and shop.get("nodes"):
+            rows = [row for row in shop["nodes"] if row.get("name") not in gone]
+            listed = {row.get("name") for row in rows}
+            rows += [
+                {"name": p.name, "url": p.rpc_url, "address": hex_data(p.address)}
+                for p in places
+                if p.name not in listed
+            ]
+            write_json(path, shop | {"nodes": rows}, 0o644)
+    genesis = load_genesis(whole_one(read_network(directory)).directory)
+    write_descriptor(directory, places, genesis)

@@ -1,0 +1,93 @@
+"""Tests of the description of link faults, their relays and their arguments."""
+
+from pathlib import Path
+
+import pytest
+
+from chandlery.common.commands import CommandError
+from chandlery.common.processes.children import ControlError
+from chandlery.node.cli.link_faults import read_delay, read_groups
+from chandlery.node.networks.layout import NodePlace
+from chandlery.node.networks.link_faults import FaultRelays, LinkFaults
+from chandlery.node.primitives.types import Address
+from chandlery.node.transport.routes import RouteFile
+
+NAMES = ["node1", "node2", "node3", "node4"]
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["node1,node2", "node3"],
+        ["node1,", "node2", "node3"],
+        ["Node1, node2 | node3"],
+        ["1,2", "net/node3/"],
+    ],
+)
+def test_groups_are_read_as_people_type_them(words: list[str]) -> None:
+    assert read_groups(words) == [["node1", "node2"], ["node3"]]
+
+
+def test_a_delay_is_in_milliseconds_unless_it_has_a_unit() -> None:
+    assert {read_delay(t) for t in ("200", "200ms", "200 MS", "0.2s", ".2s")} == {200}
+    for text in ("0.2", "-1", "0.5ms", "1e3", "nan", "node2", ""):
+        with pytest.raises(CommandError, match="milliseconds"):
+            read_delay(text)
+    with pytest.raises(ControlError, match="between 0 and 1000"):
+        LinkFaults().delayed(1_001, [])
+
+
+@pytest.mark.parametrize(
+    ("groups", "cause"),
+    [
+        ([["node1"], ["node1"]], "twice"),
+        ([NAMES], "one group"),
+        ([[]], "one group"),
+        ([["node9"]], "no node 'node9'"),
+    ],
+)
+def test_an_impossible_partition_is_refused(
+    groups: list[list[str]], cause: str
+) -> None:
+    with pytest.raises(ControlError, match=cause):
+        LinkFaults().partitioned(groups, NAMES)
+
+
+def test_ending_one_delay_leaves_the_other_faults_in_force() -> None:
+    faults = LinkFaults().partitioned([["node4"]], NAMES)
+    faults = faults.delayed(50, ["node1"]).delayed(80, ["node2"])
+    assert faults.delay_between("node1", "node2") == 80
+    faults = faults.delayed(0, ["node2"])
+    assert faults.delay_between("node1", "node2") == 50
+    assert faults.delay_between("node2", "node3") == 0
+    assert faults.is_cut("node1", "node4")
+    assert LinkFaults(**faults.as_json()) == faults
+
+
+def test_a_partition_follows_added_and_removed_nodes() -> None:
+    faults = LinkFaults().partitioned([["node4"]], NAMES).with_node("node5", "node2")
+    assert faults.largest_group([*NAMES, "node5"]) == [*NAMES[:3], "node5"]
+    assert faults.without_node("node4") == LinkFaults()
+
+
+async def test_only_affected_links_have_relays_and_routes(tmp_path: Path) -> None:
+    places = [
+        NodePlace(name, tmp_path / name, Address(bytes([at]) * 20), "", "127.0.0.1:1")
+        for at, name in enumerate(NAMES)
+    ]
+    relays = FaultRelays(tmp_path)
+    routes = RouteFile(str(relays.path_for("node1")))
+
+    def routed() -> list[str]:
+        return [place.name for place in places if routes.endpoints(place.address)]
+
+    await relays.apply(LinkFaults().partitioned([["node4"]], NAMES), places)
+    assert routed() == ["node4"]
+    await relays.apply(LinkFaults().delayed(10, ["node2"]), places)
+    assert routed() == ["node2"]
+    relays.path_for("node1").write_text("damaged")
+    assert routed() == ["node2"]
+    await relays.apply(LinkFaults(), places)
+    assert routed() == []
+    assert not any(relays.routes.values())
+    assert not list(tmp_path.iterdir())

@@ -1,0 +1,43 @@
+"""Tests of reading the logs of a network's nodes as one stream."""
+
+import json
+from pathlib import Path
+
+from chandlery.node.networks.logs import NetworkLogs, format_entry
+
+
+def write(network: Path, name: str, text: str, mode: str = "a") -> None:
+    (network / name / "logs").mkdir(parents=True, exist_ok=True)
+    with (network / name / "logs/node.log").open(mode) as file:
+        file.write(text)
+
+
+def line(second: int) -> str:
+    at = f"2030-01-01T00:00:{second:02}.000Z"
+    return json.dumps({"at": at, "level": "info", "message": str(second)}) + "\n"
+
+
+def test_recent_lines_are_merged_by_time(tmp_path: Path) -> None:
+    write(tmp_path, "node1", line(0) + line(1) + "Traceback\n" + line(4))
+    write(tmp_path, "node2", line(2))
+    entries = NetworkLogs(tmp_path, []).recent(3)
+    assert [entry["message"] for entry in entries] == ["1", "Traceback", "2", "4"]
+    assert [e["node"] for e in NetworkLogs(tmp_path, ["node2"]).recent(3)] == ["node2"]
+
+
+def test_following_survives_partial_lines_rotation_and_new_nodes(
+    tmp_path: Path,
+) -> None:
+    write(tmp_path, "node1", line(0) + line(1)[:9])
+    logs = NetworkLogs(tmp_path, [])
+    assert logs.recent(0) == logs.news() == []
+    write(tmp_path, "node1", line(1)[9:])
+    write(tmp_path, "node2", line(2))
+    assert [entry["message"] for entry in logs.news()] == ["1", "2"]
+    write(tmp_path, "node1", line(3), mode="w")
+    assert [entry["message"] for entry in logs.news()] == ["3"]
+
+
+def test_every_printed_line_names_its_node_and_has_no_control_characters() -> None:
+    text = format_entry({"node": "node1", "message": "a\x1b[2J\nb", "height": 7})
+    assert text.splitlines() == ["node1  a [2J", "node1  b height=7"]

@@ -1,0 +1,179 @@
+"""Tests of adding and removing nodes, and of link faults, on real local networks."""
+
+import json
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chandlery.common.installed import PYTHON_MODULE
+from chandlery.common.jsonrpc import call
+from chandlery.common.node_urls import configured_url
+from chandlery.common.timing import wait_until
+from chandlery.node.config import load_config
+from chandlery.node.networks.supervisor import is_running, stop_background
+from chandlery.node.networks.voting import Ballots
+
+pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+DEADLINE_S = 120.0
+TOKEN = "a-token-of-the-network"
+
+
+class Network:
+    """A local network in a short path, operated through the command line."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def command(self, line: str) -> list[str]:
+        words = line.replace("NET", str(self.directory)).split()
+        return [*PYTHON_MODULE, "chandlery", *words]
+
+    def run(self, line: str, code: int = 0) -> str:
+        done = subprocess.run(
+            self.command(line), capture_output=True, text=True, check=False
+        )
+        said = done.stdout + done.stderr
+        assert done.returncode == code, said
+        assert TOKEN not in said
+        assert "warning" not in done.stderr
+        return done.stdout if "--json" in line else said
+
+    def up(self, settings: str) -> None:
+        file = self.directory.with_name("network.toml")
+        file.write_text(f"rpc_port = 0\np2p_port = 0\n{settings}")
+        self.run(f"network up NET --config {file}")
+
+    def interrupt(self, line: str, at: str) -> None:
+        """Kill a command as soon as it reports the step `at`."""
+        with subprocess.Popen(
+            self.command(line), stderr=subprocess.PIPE, text=True
+        ) as process:
+            assert process.stderr is not None
+            assert any(at in said for said in process.stderr)
+            process.kill()
+
+    def url(self, name: str) -> str:
+        return configured_url(self.directory / name)
+
+    def status(self, name: str) -> Any:
+        return call(self.url(name), "qbft_status")
+
+    def wait_for_blocks(self, *names: str) -> None:
+        def lowest() -> int:
+            return min(self.status(name)["head"]["height"] for name in names)
+
+        height = max(self.status(name)["head"]["height"] for name in names) + 2
+        wait_until(lambda: lowest() >= height, "new blocks", DEADLINE_S)
+
+    def roles(self) -> dict[str, str]:
+        table = json.loads((self.directory / "descriptor.json").read_text())
+        return {row["name"]: row["role"] for row in table["components"]}
+
+
+@pytest.fixture
+def net() -> Iterator[Network]:
+    with tempfile.TemporaryDirectory(prefix="net-") as folder:
+        network = Network(Path(folder, "net"))
+        yield network
+        if is_running(network.directory):
+            stop_background(network.directory)
+
+
+def test_overlapping_faults_stay_in_force_and_guard_membership_changes(
+    net: Network,
+) -> None:
+    net.up("validators = 3\nblock_time = 0.3")
+    assert not (net.directory / "routes").exists()
+    direct = load_config(net.directory / "node1").p2p.peers
+
+    net.run("fault NET delay 100ms node1")
+    net.run("fault NET partition node3")
+    faults = json.loads(net.run("network status NET --json"))["faults"]
+    assert faults["partition"] == [["node3"], ["node1", "node2"]]
+    assert faults["node_delays_ms"] == {"node1": 100}
+    assert net.status("node3")["peers"] == []
+    net.wait_for_blocks("node1", "node2")
+
+    def trips_ms() -> list[int]:
+        rows = net.status("node2")["validators"]
+        return [row["round_trip_ms"] for row in rows if row.get("round_trip_ms")]
+
+    assert min(wait_until(trips_ms, "a round trip", DEADLINE_S)) >= 195
+    assert "would halt" in net.run("network remove NET node1", code=3)
+
+    net.run("fault NET delay 0")
+    assert net.status("node3")["peers"] == []
+    net.run("network add NET")
+    assert [len(net.status(f"node{n}")["peers"]) for n in (1, 3, 4)] == [2, 0, 2]
+
+    net.run("fault NET partition node1,node2")
+    assert "halted" in net.run("network status NET", code=1)
+    assert "3 are needed" in net.run("network add NET", code=3)
+    assert not (net.directory / "node5").exists()
+
+    net.run("fault NET heal")
+    assert not (net.directory / "routes").exists()
+    net.wait_for_blocks("node1", "node2", "node3", "node4")
+    assert load_config(net.directory / "node1").p2p.peers[:2] == direct
+
+    net.run("fault NET kill node1")
+    net.run("network remove NET node1")
+    assert net.roles() == dict.fromkeys(("node2", "node3", "node4"), "validator")
+    net.wait_for_blocks("node2", "node3", "node4")
+
+
+def test_interrupted_changes_are_finished_or_undone_after_a_restart(
+    net: Network,
+) -> None:
+    settings = (
+        f'validators = 1\nblock_time = 0.5\n[nodes.all.rpc]\ntoken = "{TOKEN}"\n'
+        "[nodes.all.storage]\narchive = false\nkeep_blocks = 512"
+    )
+    net.up(settings)
+    net.wait_for_blocks("node1")
+    assert "at least 1 validator" in net.run("network remove NET node1", code=3)
+
+    net.interrupt("network add NET", at="sends node2 ether")
+    assert "interrupted" in net.run("network add NET --follower", code=2)
+    net.run("fault NET delay 20")
+    net.run("network down NET")
+    net.up(settings)
+    assert "delay" not in net.run("network status NET")
+    assert json.loads(net.run("network add NET --json"))["name"] == "node2"
+    assert json.loads(net.run("network add NET node2 --json"))["validators"] == 2
+    assert load_config(net.directory / "node2").storage.keep_blocks == 512
+
+    net.interrupt("network add NET", at="sends node3 ether")
+    net.run("network remove NET node3")
+    assert Ballots(net.url("node1"), "latest").candidates() == []
+
+    net.interrupt("network remove NET node1", at="votes to remove")
+    net.run("network remove NET node1")
+    net.run("network remove NET node1")
+    assert (net.directory / "removed/node1/key.json").exists()
+    net.run("network add NET --follower")
+    assert net.roles() == {"node2": "validator", "node4": "follower"}
+    net.wait_for_blocks("node2", "node4")
+
+    net.run("network down NET")
+    net.up(settings)
+    net.wait_for_blocks("node2", "node4")
+    with subprocess.Popen(
+        net.command("network logs NET --json -n 1"), stdout=subprocess.PIPE, text=True
+    ) as logs:
+        assert logs.stdout is not None
+        logs.stdout.readline()
+        net.run("fault NET partition node4")
+        seen: set[str] = set()
+        while seen != {"node2", "node4"}:
+            entry = json.loads(logs.stdout.readline())
+            if entry["message"].startswith("disconnected"):
+                seen.add(entry["node"])
+        logs.send_signal(signal.SIGINT)
+        logs.communicate()
+    assert logs.returncode == 0
