@@ -21,6 +21,7 @@ import pytest
 
 from chandlery.common.commands import Parser
 from chandlery.common.timing import wait_until
+from chandlery.node.networks.supervisor import is_running, stop_background
 from tests.common.wording import code_blocks
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -134,14 +135,57 @@ def reader() -> Iterator[Reader]:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "page", ["README.md", "docs/first-steps.md", "docs/devchain.md"]
-)
+@pytest.mark.parametrize("page", ["README.md", "docs/devchain.md"])
 def test_each_command_of_a_page_succeeds(page: str, reader: Reader) -> None:
     assert typed(page)
     for text in typed(page):
-        special = (EXCEPTIONS[start] for start in EXCEPTIONS if re.match(start, text))
-        reader.types(text, next(special, Promise("")))
+        reader.types(text, promise_of(text))
+
+
+def promise_of(text: str) -> Promise:
+    special = (EXCEPTIONS[start] for start in EXCEPTIONS if re.match(start, text))
+    return next(special, Promise(""))
+
+
+def file_of(page: str, language: str) -> str:
+    """Return the content of the page's first code block in this language."""
+    return (ROOT / page).read_text().split(f"```{language}\n")[1].split("```")[0]
+
+
+@pytest.mark.timeout(600)
+def test_the_tutorial_grows_halts_and_resumes_a_network(reader: Reader) -> None:
+    page = "docs/first-steps.md"
+    (reader.folder / "state.json").write_text(file_of(page, "json"))
+    up, program, add, partition, halted, heal, resumed, *rest = typed(page)
+
+    def heights(command: str, promise: Promise) -> list[int]:
+        table = reader.types(command, promise)
+        return [int(n) for n in re.findall(r"(?m)^node\d +running +\d+ +(\d+)", table)]
+
+    try:
+        reader.types(up, Promise("node4 +running"))
+        reader.types(program, Promise("^7101 42$"))
+        reader.types(add, Promise("node5 is a validator.*4 of 5"))
+        reader.types(partition, Promise("partition"))
+        # The nodes may still finish a block that was decided before the partition.
+        seen = [max(heights(halted, Promise("halted", code=1))) for _ in range(6)]
+        assert seen[-1] <= seen[0] + 1
+        reader.types(heal, Promise("no partition"))
+        wait_until(
+            lambda: min(heights(resumed, Promise(""))) > seen[-1] + 1, heal, WITHIN_S
+        )
+        for text in rest:
+            reader.types(text, promise_of(text))
+    finally:
+        if is_running(reader.folder / "net"):
+            stop_background(reader.folder / "net")
+
+
+def test_the_example_network_file_creates_a_network(tmp_path: Path) -> None:
+    (tmp_path / "state.json").write_text(file_of("docs/first-steps.md", "json"))
+    (tmp_path / "network.toml").write_text(file_of("docs/local-networks.md", "toml"))
+    command = "chandlery init net --config network.toml"
+    Reader(tmp_path).types(command, Promise("^node5 "))
 
 
 def test_the_guide_to_tests_measures_what_an_example_used(
