@@ -26,7 +26,7 @@ SITES_MAX = 12
 ROUND_TRIP_MS_MAX = 1000.0
 FIELDS = ("name", "share", "utc_offset_h", "round_trips_ms", "holds")
 DATABASE, VALIDATOR, EDGE = "database", "validator", "edge"
-BALANCER, DNS = "balancer", "dns"
+BALANCER, DNS, FOLLOWER = "balancer", "dns", "follower"
 # "primary" is not a component of its own, but a role that one of the databases holds.
 PRIMARY_ROLE = "primary"
 
@@ -191,6 +191,10 @@ def placement(sites: Sequence[Site], roles: Mapping[str, str]) -> Placement:
             stands = [centre, *islice(cycle(elsewhere), len(names) - 1)]
         elif role == VALIDATOR:
             stands = cycle(nearest_to_all(sites, len(names)))
+        # Followers go first to the sites that have no validator.
+        elif role == FOLLOWER:
+            ranked = cycle(nearest_to_all(sites, len(sites)))
+            stands = islice(ranked, len(of_role.get(VALIDATOR, ())), None)
         # Put edge servers at sites other than the load balancer's site.
         elif role == EDGE:
             stands = cycle(nearest_to_all(sites, 1 + len(names))[1:])
@@ -239,11 +243,13 @@ def _why(
         stand = (f"{name} in {sites[at].name}" for name, at in site_of.items())
         return f"The scenario places {', '.join(stand)}."
     if validators := of_role.get(VALIDATOR):
+        followers = of_role.get(FOLLOWER)
+        reads = f" Followers in {where(followers)} serve reads." if followers else ""
         if len(validators) == 1:
-            return f"The only validator is in {where(validators)}."
+            return f"The only validator is in {where(validators)}.{reads}"
         return (
             f"The validators are spread over {where(validators)}, so that a site "
-            "outage hits as few as possible. Clients use the nearest validator."
+            f"outage hits as few as possible. Clients use the nearest validator.{reads}"
         )
     balancers = of_role.get(BALANCER, ())
     if len({site_of[name] for name in balancers}) > 1:

@@ -55,6 +55,12 @@ def _configure_up(verbs: Verbs) -> None:
     )
     add_place(up)
     _add_sizes(up)
+    up.add_argument(
+        "--cores",
+        type=float,
+        help="size each server's workers for this many CPU cores, such as 0.5 or 4; "
+        "it sets no limit (default: the web servers share all cores)",
+    )
     _add_addresses(up)
     up.add_argument(
         "--dcs",
@@ -358,6 +364,7 @@ def run_up(arguments: argparse.Namespace) -> int:
         database_name=arguments.database_name,
         balancers=arguments.balancers,
         host=getattr(arguments, "host", Settings.host),
+        cores=getattr(arguments, "cores", None),
     )
     settings.check()
     detection_for(rung_named(settings.rung), settings.detection_s)

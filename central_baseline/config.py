@@ -27,6 +27,7 @@ from chandlery.common.processes.placement import Placement
 
 MAX_SERVERS = 8
 MAX_REPLICAS = 4
+MAX_CORES = 256
 # Maximum length of a Unix socket path, in bytes. The kernel allows 107, but HAProxy
 # appends a suffix to the path to form a temporary name.
 MAX_SOCKET_PATH = 96
@@ -56,6 +57,7 @@ class Settings:
     database_name: str | None = None
     balancers: int | None = None
     host: str = LOOPBACK  # The public port and the admin ports listen on this address.
+    cores: float | None = None  # The CPU allowance to which each server is sized.
 
     @property
     def names(self) -> ShopNames:
@@ -79,6 +81,10 @@ class Settings:
                 of = "" if flag == "--port" else f" of the topology {rung.name}"
                 wanted = f"between {low} and {high}" if low < high else str(low)
                 raise UsageError(f"{flag}{of} must be {wanted}, not {asked}")
+        if self.cores is not None and not 0 < self.cores <= MAX_CORES:
+            raise UsageError(
+                f"--cores must be above 0 and at most {MAX_CORES}, not {self.cores:g}"
+            )
         if self.autoscale is not None and not rung.balanced:
             raise UsageError(f"--autoscale: {rung.name} has no load balancer")
         if self.dcs != "raft" and not rung.replicas:

@@ -1,9 +1,11 @@
 """Defines the centralized deployment topologies, which the code calls "rungs".
 
 Every topology may use all CPU cores, except the one named `database`. That topology
-models two small servers with one core each.
+models two small servers with one core each. With `--cores`, every topology sizes its
+workers to that allowance instead.
 """
 
+import math
 import os
 from dataclasses import dataclass, replace
 
@@ -97,14 +99,24 @@ class Rung:
         return regions[(number - 1) % len(regions)] if regions else None
 
     def with_cores(self, cores: int) -> "Rung":
-        """Return this topology for a web server's machine with `cores` cores. Only the
-        topologies that run a worker on every core are affected.
+        """Return this topology for a machine with `cores` cores, which all its web
+        servers share. A topology that is pinned to single cores is not affected.
         """
-        if self.web.workers == 1:
+        if self.pinned:
             return self
-        web = replace(self.web, workers=max(2, cores))
-        database = replace(self.database, max_connections=_for_workers(web.workers))
-        return replace(self, web=web, database=database)
+        return self.with_allowance(max(2, cores) / self.servers)
+
+    def with_allowance(self, cores: float) -> "Rung":
+        """Return this topology for web servers that may each use `cores` cores, which
+        can be a fraction. A worker is one event loop, so it can use one core.
+        """
+        web = replace(self.web, workers=math.ceil(cores))
+        # One spare server's connections allow for scaling out by command.
+        workers = web.workers * (self.servers + self.balanced)
+        least = self.database.max_connections if self.balanced else 0
+        connections = max(least, _for_workers(workers))
+        database = replace(self.database, max_connections=connections)
+        return replace(self, web=web, database=database, pinned=False)
 
     def with_balancers(self, count: int | None) -> "Rung":
         """Return a copy with `count` load balancers, or this topology if `count` is

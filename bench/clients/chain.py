@@ -5,6 +5,10 @@ reports success. A retry sends the same signed bytes to another node, so it cann
 a second order. Reads are either trusted from one node (mode "node") or verified by a
 local `chandlery gateway` process (mode "proof").
 
+If the chain has followers, they serve the reads, and validators take the writes. Reads
+move to the validators when no follower is up. A customer's own data is read only from
+nodes that have announced the block of that customer's last write.
+
 Before the load, each customer gets an account, a delivery address, pre-signed orders,
 and money from the funded accounts in the network's folder. No measured latency includes
 this preparation; its duration is reported separately.
@@ -12,7 +16,7 @@ this preparation; its duration is reported separately.
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -130,7 +134,9 @@ class ChainAdapter:
         gateway: Gateway | None = None,
         asks_first: bool = False,
         limits: Limits | None = None,
+        followers: Collection[str] = (),
     ) -> None:
+        """`followers` names those of the `components` that do not validate."""
         self._asks_first = asks_first
         direct = Nodes(urls, client, limits)
         # Customers' requests go through the verifying proxy, if there is one. Setup and
@@ -138,6 +144,18 @@ class ChainAdapter:
         self._every = direct.patient()
         self._nodes = direct if gateway is None else Nodes([gateway.url], client)
         self._has_gateway = gateway is not None
+        self._groups: tuple[list[int], ...] = ()
+        self._readers = self._writers = self._nodes
+        if followers and gateway is None:
+            reading = [n for n, name in enumerate(components) if name in followers]
+            writing = [n for n in range(len(urls)) if n not in reading]
+            self._groups = reading, writing
+            self._readers, self._writers = (
+                direct.among(*self._groups),
+                direct.among(writing),
+            )
+        self._written_in: dict[int, int] = {}
+        """The block of each customer's last acknowledged write."""
         self._hits: list[dict[str, Any]] | None = None
         self.reads = "node" if gateway is None else "proof"
         self._verifying = GatewayMeter(gateway)
@@ -250,7 +268,8 @@ class ChainAdapter:
         home = 0 if self._asks_first else operation.session.customer
         send = partial(self._transact if is_write else self._read, operation)
         try:
-            answer = await self._nodes.attempt(home, operation.attempt, send)
+            nodes = self._writers if is_write else self._readers_for(operation)
+            answer = await nodes.attempt(home, operation.attempt, send)
         except RequestFailed as broken:
             answer = broken.answer(is_write)
         except RpcRefusal as refusal:
@@ -263,6 +282,18 @@ class ChainAdapter:
             if self._accounts().is_waited_for(*step):
                 return replace(answer, outcome=Outcome.UNKNOWN)
         return answer
+
+    def _readers_for(self, operation: Operation) -> Nodes:
+        """Return the nodes whose response to a read includes the customer's writes."""
+        if not self._groups or operation.step.operation == "browse":
+            return self._readers
+        needed = self._written_in.get(operation.session.customer, -1)
+        reached = self._watcher.reached
+        if min(reached) >= needed:
+            return self._readers
+        return self._nodes.among(
+            *([n for n in group if reached[n] >= needed] for group in self._groups)
+        )
 
     async def _read(self, operation: Operation, node: int) -> Answer:
         shop, step = self._shop, operation.step
@@ -298,6 +329,8 @@ class ChainAdapter:
             # awaits it too.
             final = await asyncio.shield(future)
         self._resolve(session.customer, signed)
+        before = self._written_in.get(session.customer, -1)
+        self._written_in[session.customer] = max(before, final.block)
         return _answer(operation, final)
 
     def _resolve(self, customer: int, signed: Signed) -> None:

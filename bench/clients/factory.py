@@ -22,7 +22,7 @@ from chandlery.bench.clients.interface import (
     Progress,
 )
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.descriptor import Descriptor
+from chandlery.bench.results.descriptor import FOLLOWER, Descriptor
 from chandlery.bench.results.folder import Audit, OrderFact, Outcome
 from chandlery.bench.workload.scenario import (
     CLIENTS,
@@ -168,6 +168,7 @@ def make_adapter(
         read_gateway(folder),
         asks_first,
         descriptor.limits,
+        [part.name for part in descriptor.components if part.role == FOLLOWER],
     )
 
 

@@ -107,6 +107,26 @@ class Nodes(Endpoints):
         self._client = client
         self._http = HttpClient(list(urls), client)
         self._asked: Sequence[int] = range(len(self.urls))
+        self._groups: Sequence[Sequence[int]] = ()
+
+    def among(self, *groups: Sequence[int]) -> "Nodes":
+        """Return a copy of this client that sends customers only to the nodes in
+        `groups`, and prefers earlier groups. The copy shares this client's connections
+        and the nodes' health status.
+        """
+        found = copy(self)
+        found._groups = [group for group in groups if group]
+        return found
+
+    def choose(self, home: int, attempt: int = 1) -> int:
+        """Return the index of the node for a customer's attempt, counted from 1."""
+        if not self._groups:
+            return super().choose(home, attempt)
+        order = [g[(home + n) % len(g)] for g in self._groups for n in range(len(g))]
+        first = (attempt - 1) % len(order)
+        order = order[first:] + order[:first]
+        up = [node for node in order if not self._out[node]] or order
+        return next((n for n in up if attempt > 1 or not self.farther_s(n)), up[0])
 
     def only(self, numbers: Sequence[int]) -> "Nodes":
         """Return a copy of this client whose `anywhere` method uses only the nodes in
@@ -469,6 +489,8 @@ class Watcher:
         # The highest block number announced by any node, even if its receipts are not
         # read yet.
         self.shown = -1
+        self.reached = [-1] * len(nodes.urls)
+        """The highest block number that each node is known to have."""
         self.opened_at = 0
         self.blocks: list[dict[str, Any]] = []
         self.connected = asyncio.Event()
@@ -520,8 +542,12 @@ class Watcher:
         receipt = await self._nodes.call(node, "eth_getTransactionReceipt", digest)
         if receipt is None:
             return False
+        self._note_reached(node, int(receipt["blockNumber"], 16))
         self._resolve(receipt, time.monotonic_ns())
         return True
+
+    def _note_reached(self, node: int, number: int) -> None:
+        self.reached[node] = max(self.reached[node], number)
 
     async def _follow(self, node: int) -> None:
         """Watch one node for new blocks, and reconnect after failures."""
@@ -554,6 +580,7 @@ class Watcher:
         self.connected.set()
         while True:
             number = int(await self._nodes.call(node, "eth_blockNumber"), 16)
+            self._note_reached(node, number)
             if number > self.height:
                 head = await self._block(node, number)
                 await self._on_head(node, head, time.monotonic_ns())
@@ -583,6 +610,7 @@ class Watcher:
         """
         number = int(head["number"], 16)
         self.shown = max(self.shown, number)
+        self._note_reached(node, number)
         if number <= self.height:
             return
         if farther_s := self._nodes.farther_s(node):

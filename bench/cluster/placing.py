@@ -17,6 +17,8 @@ from chandlery.bench.results.descriptor import (
     COMPONENT_ROLES,
     PRIMARY,
     RUNG_COMPONENTS,
+    STANDBYS_MAX,
+    WEB_SERVERS_MAX,
     ComponentRoles,
 )
 from chandlery.bench.workload.scenario import GENERATOR, HostChoice
@@ -28,6 +30,8 @@ Wishes = Mapping[str, Sequence[str]]
 def errors_of(choices: Sequence[HostChoice], where: str) -> Iterator[str]:
     """Yield the errors in a scenario's `[[host]]` tables. `where` names the file."""
     names = {name for parts in RUNG_COMPONENTS.values() for name in parts} - {PRIMARY}
+    names |= {f"app{n + 1}" for n in range(WEB_SERVERS_MAX)}
+    names |= {f"db{n + 1}" for n in range(STANDBYS_MAX + 1)}
     roles, placed = {GENERATOR, *COMPONENT_ROLES}, set[str]()
     for number, choice in enumerate(choices):
         place = f"{where}.host[{number}].holds"

@@ -163,6 +163,12 @@ def _check_targets(
                 f"{spec.name} depends on the loopback addresses of one machine, so it "
                 "cannot run with --cluster",
             )
+        if spec.size != 1:
+            problems.add(
+                "targets",
+                f"{spec.name}: with --cluster, a server has the size of its host; "
+                "remove -size-N and choose a larger host with [[host]]",
+            )
 
 
 def _hosts_of(workers: Mapping[str, Mapping[str, Any]]) -> dict[str, Host]:

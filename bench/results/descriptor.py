@@ -48,6 +48,12 @@ PLAIN = {
 
 
 OPTION_PHRASES = {
+    r"(?!horizontal).*-web-1\b": ", 1 web server",
+    r"(?!horizontal).*-web-([2-9])\b": r", \1 web servers",
+    r".*-replicas-(\d+)\b": r", \1 standbys",
+    r".*-followers-1\b": " and 1 follower",
+    r".*-followers-(?!1\b)(\d+)\b": r" and \1 followers",
+    r".*-size-(\d+)\b": r" at \1 times the standard size",
     r"validators-.*-pyevm\b": " on py-evm",
     r"validators-.*-plain\b": " without TLS",
     r"validators-.*-proven\b": " whose customers verify it",
@@ -77,6 +83,8 @@ def _kind_of(descriptor: Mapping[str, Any], name: str) -> str:
         return (
             f"a chain of {count} validator{'s' * (count > 1)}" if count else "a chain"
         )
+    if web := re.match(r"horizontal.*-web-(\d)\b", name):
+        return f"{web[1]} web server{'s' * (web[1] != '1')} on one database"
     return PLAIN.get(descriptor.get("rung", name), name)
 
 
@@ -102,7 +110,8 @@ class Component:
     """The unique name by which the supervisor knows the component."""
     role: str
     """The component's role, which a scenario's faults use to select it. Examples are
-    `validator`, `server`, `web`, `database`, `balancer`, `cache`, `edge` and `dns`.
+    `validator`, `follower`, `server`, `web`, `database`, `balancer`, `cache`, `edge`
+    and `dns`. If a chain's endpoints include followers, those serve the reads.
     """
     address: str | None = None
     """A validator's account address. Optional."""
@@ -320,6 +329,9 @@ def _validate_names(descriptor: Descriptor, where: str) -> None:
 # test checks that the two copies match.
 PRIMARY = "primary"  # whichever database is currently the primary
 STANDBY = "standby"  # any database of a cluster that is not the primary
+FOLLOWER = "follower"  # a node of a chain that does not vote
+WEB_SERVERS_MAX = 8
+STANDBYS_MAX = 4
 PLACE = "place"  # The role recorded for a fault that hits a whole geographic site.
 # Maps component names to roles. The current primary database appears as an extra entry
 # named "primary".
@@ -342,7 +354,7 @@ RUNG_COMPONENTS: dict[str, ComponentRoles] = {
     "multi-region": {**_REDUNDANT, "dns1": "dns", "dns2": "dns"},
 }
 ROLES = frozenset(
-    {"validator"}
+    {"validator", FOLLOWER}
     | {role for parts in RUNG_COMPONENTS.values() for role in parts.values()}
 )
 COMPONENT_ROLES = ROLES - {PRIMARY}
@@ -406,7 +418,7 @@ def drawn_part(name: str, role: str, rung: str = "") -> dict[str, Any]:
     """Return the diagram entry of a healthy component. In the `vertical` topology,
     which uses bigger machines, the entry is marked as big.
     """
-    kind = role if role in (PEOPLE, *ROLES - {"web"}) else "server"
+    kind = role if role in (PEOPLE, *ROLES - {"web", FOLLOWER}) else "server"
     part = {"id": name, "kind": kind, "label": label_of(name), "state": "up"}
     return {**part, "big": True} if rung == BIGGER and role != PEOPLE else part
 

@@ -20,6 +20,7 @@ node's settings. Either node of a pair may dial, so each direction has its own r
 import asyncio
 import ctypes
 import json
+import math
 import os
 import re
 import shutil
@@ -100,7 +101,8 @@ class Launcher:
 
     `has_cgroups` puts each component into a cgroup. By default, cgroups are used if
     `faults` includes one that drops packets. `sites` spreads the components over
-    several geographic sites.
+    several geographic sites. `cores` is the CPU allowance of a server of the standard
+    size. The servers size their workers and threads to it, but the caller enforces it.
     """
 
     def __init__(
@@ -111,8 +113,10 @@ class Launcher:
         faults: Collection[str] = (),
         has_cgroups: bool | None = None,
         sites: "Sequence[Site]" = (),
+        cores: float | None = None,
     ) -> None:
         self.spec = parse_target(name)
+        self._allowance = None if cores is None else cores * self.spec.size
         self._sites = sites
         self._distances: Distances | None = None
         self._truth = truth  # the configuration of a synthetic target, as JSON
@@ -136,7 +140,7 @@ class Launcher:
         if self.spec.kind == "synthetic":
             home.mkdir()
         await self._prepare(home)
-        argv = up_command(self.spec, home)
+        argv = up_command(self.spec, home, self._allowance)
         if self._distances is not None and self.spec.kind == "central":
             self._distances.origin = LOOPBACK, free_ports(1)[0]
             argv += ["--port", str(self._distances.origin[1])]
@@ -222,6 +226,9 @@ class Launcher:
             self._environment = equipment.clocks.environment
         if self._sites:
             await self._put_apart()
+        if self._allowance is not None and self.spec.kind == "validators":
+            threads = {"CHANDLERY_EXECUTOR_THREADS": str(math.ceil(self._allowance))}
+            self._environment = self._environment | threads
         relayed = kinds_requiring if equipment.cgroups else kinds_using
         has_relays = not faults.isdisjoint(relayed(Tool.RELAY))
         # A target with several geographic sites needs no extra TCP proxies. The links
@@ -287,14 +294,22 @@ def short_folder(prefix: str) -> Path:
     return Path(tempfile.mkdtemp(prefix=prefix, dir=where))
 
 
-def up_command(spec: TargetSpec, home: Path) -> list[str]:
-    """Return the command that starts a target in the foreground."""
+def up_command(spec: TargetSpec, home: Path, cores: float | None = None) -> list[str]:
+    """Return the command that starts a target in the foreground. `cores` is the CPU
+    allowance of each of its servers.
+    """
     if spec.kind == "synthetic":
         return [*PYTHON_MODULE, "chandlery.bench.targets.synthetic_target", str(home)]
     if spec.kind == "central":
         words = ["central", "up", spec.rung, "--dir", str(home), "--foreground"]
-        if spec.detection_s:
-            words += ["--detection-s", str(spec.detection_s)]
+        for flag, value in (
+            ("--servers", spec.web),
+            ("--replicas", spec.replicas),
+            ("--cores", cores),
+            ("--detection-s", spec.detection_s),
+        ):
+            if value:
+                words += [flag, str(value)]
         return [*console_command(), *words]
     words = ["network", "up", str(home), *network_words(spec), "--foreground"]
     return [*console_command(), *words]
@@ -303,6 +318,8 @@ def up_command(spec: TargetSpec, home: Path) -> list[str]:
 def network_words(spec: TargetSpec) -> list[str]:
     """Return the target's configuration as options of `network up` and `init`."""
     words = ["--validators", str(spec.validators), "--rpc-port", "0", "--p2p-port", "0"]
+    if spec.followers:
+        words += ["--followers", str(spec.followers)]
     for option in spec.options:
         # This option affects only the clients, so it is not passed to the nodes.
         if option == PROVEN:

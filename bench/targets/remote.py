@@ -231,11 +231,12 @@ def make_launcher(
     faults: Collection[str] = (),
     has_cgroups: bool | None = None,
     sites: "Sequence[Site]" = (),
+    cores: float | None = None,
 ) -> Launcher | Remote:
     """Return the launcher for a local target, or the connector for a remote one."""
     if spec.is_remote:
         return Remote(spec, log_folder)
-    return Launcher(spec.text, log_folder, None, faults, has_cgroups, sites)
+    return Launcher(spec.text, log_folder, None, faults, has_cgroups, sites, cores)
 
 
 # Funding a shop

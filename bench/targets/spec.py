@@ -1,7 +1,11 @@
 """Parses the target names that users type.
 
     single, replicated, cdn, ...   a local centralized topology
+    horizontal-web-4               a topology with four web servers
+    replicated-web-4-replicas-3    a topology with four web servers and three standbys
+    single-size-2                  any local target with twice the CPU per server
     validators-4                   a local chain with four validators
+    validators-4-followers-2       the chain with two followers that serve the reads
     validators-4-pyevm, -native    the chain with that executor
     validators-4-plain             the chain without TLS between validators
     validators-4-proven            the chain with clients that verify responses
@@ -20,15 +24,18 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from chandlery.bench.clients.control import primary_locator
 from chandlery.bench.errors import BenchError, nearest, shown
 from chandlery.bench.results.descriptor import (
+    FOLLOWER,
     PRIMARY,
     RUNG_COMPONENTS,
     STANDBY,
+    STANDBYS_MAX,
+    WEB_SERVERS_MAX,
     ComponentRoles,
     load_descriptor,
     node_url,
@@ -53,6 +60,8 @@ CENTRAL_RUNGS = (
     "multi-region",
 )
 """The names of the centralized topologies that can be benchmark targets."""
+COUNT = re.compile(r"-(web|replicas|followers|size)-([0-9]{1,9})(?=-|$)")
+SIZE_MAX = 64
 VALIDATORS = re.compile(
     r"validators-([1-9][0-9]*)((?:-(?:pyevm|native|plain|proven))*)"
 )
@@ -69,6 +78,9 @@ LONGEST_DETECTION_S = 600
 REMOTE = re.compile(r"(?:([a-zA-Z0-9][a-zA-Z0-9.-]{0,39}):)?(chain|central)=(.+)")
 # Matches HOST:PORT, which is a URL that lacks its http:// prefix.
 ADDRESS = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
+_COUNTS_HINT = (
+    " (a name may end in -web-N, -replicas-N, -followers-N, -size-N and -detect-Ns)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +91,9 @@ class TargetSpec:
     is "synthetic", "central" or "validators" for a local target. It is "url" or
     "descriptor" for a remote one, whose file or comma-separated URLs are in `where`.
     `detection_s` is the failure detection timeout, or 0 for the default. `declared`
-    holds what the scenario says about a remote chain.
+    holds what the scenario says about a remote chain. `web` and `replicas` are the
+    numbers of web servers and standby databases, or 0 for the topology's default.
+    `size` multiplies each server's CPU allowance, in runs that set allowances.
     """
 
     text: str
@@ -91,11 +105,15 @@ class TargetSpec:
     accounts: str = ""
     detection_s: int = 0
     declared: External | None = None
+    web: int = 0
+    replicas: int = 0
+    followers: int = 0
+    size: int = 1
 
     @property
     def rung(self) -> str:
-        """The name of a local centralized topology, without any "-detect-Ns" suffix."""
-        return self.text.partition("-detect-")[0]
+        """The name of a local centralized topology, without counts or a timeout."""
+        return COUNT.sub("", self.text.partition("-detect-")[0])
 
     @property
     def shown(self) -> str:
@@ -117,6 +135,8 @@ def parse_target(text: str) -> TargetSpec:
     """
     if (match := DETECTION.fullmatch(text)) and not REMOTE.fullmatch(text):
         return _timed(text, parse_target(match[1]), int(match[2]))
+    if COUNT.search(text) and not REMOTE.fullmatch(text):
+        return _counted(text)
     if text == "synthetic":
         return TargetSpec(text, text, "synthetic")
     if text in CENTRAL_RUNGS:
@@ -129,6 +149,7 @@ def parse_target(text: str) -> TargetSpec:
     raise BenchError(
         f"there is no target {shown(text)}; there are: {', '.join(known)}, "
         f"chain=URL, chain=DESCRIPTOR and central=DESCRIPTOR{nearest(text, known)}"
+        f"{_COUNTS_HINT if re.search('-[a-z]+-?[0-9]', text) else ''}"
     )
 
 
@@ -136,7 +157,9 @@ def across_sites(texts: Iterable[str]) -> tuple[str, ...]:
     """Replace `redundant` with `multi-region` in a list of target names. This is used
     with `--sites`, so that the centralized shop spans several sites as the chain does.
     """
-    spread = (re.sub(r"^redundant(?=$|-detect-)", "multi-region", t) for t in texts)
+    spread = (
+        re.sub(r"^redundant(?=$|-[a-z]+-[0-9][^:]*$)", "multi-region", t) for t in texts
+    )
     return tuple(dict.fromkeys(spread))
 
 
@@ -150,8 +173,8 @@ def is_started_here(text: str) -> bool:
 
 def _timed(text: str, spec: TargetSpec, seconds: int) -> TargetSpec:
     """Return the target with its failure detection timeout set."""
-    shortest_s = SHORTEST_DETECTION_S.get(spec.text, 1)
-    is_timed = spec.kind == "validators" or spec.text in SHORTEST_DETECTION_S
+    shortest_s = SHORTEST_DETECTION_S.get(spec.rung, 1)
+    is_timed = spec.kind == "validators" or spec.rung in SHORTEST_DETECTION_S
     if not is_timed or spec.detection_s:
         raise BenchError(f"'{text}': {spec.text} has no detection timer to set")
     if spec.kind == "central" and not shortest_s <= seconds <= LONGEST_DETECTION_S:
@@ -160,6 +183,45 @@ def _timed(text: str, spec: TargetSpec, seconds: int) -> TargetSpec:
             f"{LONGEST_DETECTION_S} s"
         )
     return replace(spec, text=text, name=text, detection_s=seconds)
+
+
+def _counted(text: str) -> TargetSpec:
+    """Parse a name with counts, such as `replicated-web-4-replicas-3`."""
+    spec = parse_target(COUNT.sub("", text))
+    if spec.detection_s:
+        raise BenchError(f"'{text}': -detect-{spec.detection_s}s must come last")
+    counts: dict[str, Any] = {}
+    for word, digits in COUNT.findall(text):
+        if word in counts:
+            raise BenchError(f"'{text}' has -{word}-N twice")
+        if reason := _why_not_countable(spec, word):
+            raise BenchError(f"'{text}': {reason}")
+        low, high = {
+            "web": (1, WEB_SERVERS_MAX),
+            "replicas": (2, STANDBYS_MAX),
+            "followers": (1, VALIDATORS_MAX - spec.validators),
+            "size": (1, SIZE_MAX),
+        }[word]
+        counts[word] = int(digits)
+        if not low <= counts[word] <= high:
+            raise BenchError(f"'{text}': -{word}-N must be between {low} and {high}")
+    return replace(spec, text=text, name=text, **counts)
+
+
+def _why_not_countable(spec: TargetSpec, word: str) -> str:
+    """Return why a target cannot take the count `word`, or "" if it can."""
+    roles = components_of(spec).values()
+    if word == "web" and "balancer" not in roles:
+        return f"{spec.text} has no load balancer; try horizontal-web-N"
+    if word == "replicas" and PRIMARY not in roles:
+        return f"{spec.text} has no standby databases; try replicated-replicas-N"
+    if word == "followers" and spec.kind != "validators":
+        return "only a chain has followers; try validators-4-followers-N"
+    if word == "followers" and PROVEN in spec.options:
+        return "the gateway chooses its own nodes, so followers cannot take the reads"
+    if word == "followers" and spec.validators == VALIDATORS_MAX:
+        return f"at most {VALIDATORS_MAX} nodes run here"
+    return ""
 
 
 def _chain(text: str, validators: int, options: tuple[str, ...]) -> TargetSpec:
@@ -229,15 +291,29 @@ def components_of(spec: TargetSpec) -> ComponentRoles:
     """
     match spec.kind:
         case "central":
-            return RUNG_COMPONENTS[spec.rung]
+            parts = RUNG_COMPONENTS[spec.rung]
+            if spec.replicas:
+                parts = _with_count(parts, "database", "db", spec.replicas + 1)
+            return _with_count(parts, "web", "app", spec.web) if spec.web else parts
         case "validators":
-            nodes = (f"node{number}" for number in range(1, spec.validators + 1))
-            return dict.fromkeys(nodes, "validator")
+            roles = ["validator"] * spec.validators + [FOLLOWER] * spec.followers
+            return {f"node{n}": role for n, role in enumerate(roles, start=1)}
         case "synthetic":
             return {"server": "server"}
         case "descriptor":
             return _described(Path(spec.where))
     return {}
+
+
+def _with_count(
+    parts: ComponentRoles, role: str, stem: str, count: int
+) -> ComponentRoles:
+    """Replace the components of one role with `count` numbered ones, in their place."""
+    found: dict[str, str] = {}
+    for name, own in parts.items():
+        names = [f"{stem}{n + 1}" for n in range(count)] if own == role else [name]
+        found |= dict.fromkeys(names, own)
+    return found
 
 
 def standing(sites: "Sequence[Site]", specs: Iterable[TargetSpec]) -> list[str]:
@@ -287,7 +363,7 @@ def with_detection(spec: TargetSpec, seconds: int) -> TargetSpec | None:
         return spec
     if spec.is_remote:
         return None
-    plain = parse_target(spec.rung)
-    if plain.kind != "validators" and plain.text not in SHORTEST_DETECTION_S:
+    plain = parse_target(spec.text.partition("-detect-")[0])
+    if plain.kind != "validators" and plain.rung not in SHORTEST_DETECTION_S:
         return None
     return parse_target(f"{plain.text}-detect-{seconds}s")

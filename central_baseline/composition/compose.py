@@ -5,7 +5,7 @@ Only the endpoints are public. Everything else is bound to private addresses.
 
 import os
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.metadata import version
 
@@ -61,9 +61,8 @@ def compose(settings: Settings, layout: Layout) -> Plan:
     rung = rung_named(settings.rung).with_balancers(settings.balancers)
     secrets = layout.secrets(where.spread)
     entrances = where.entrances(rung, settings.port)
-    first, (_, port) = next(iter(entrances.items()))
-    if where.spread:
-        rung = rung.with_cores(where.spread.cores[where.private(first)])
+    _, port = next(iter(entrances.values()))
+    rung = _sized(rung, settings, where)
     software = _software(settings, rung)
     detection = detection_for(rung, settings.detection_s)
     if said := detection.said_of(rung):
@@ -111,6 +110,25 @@ def compose(settings: Settings, layout: Layout) -> Plan:
         plan.is_serving = tier.is_serving
     plan.before = partial(_install, plan, settings, secrets)
     return plan
+
+
+def _sized(rung: Rung, settings: Settings, where: Addressing) -> Rung:
+    """Return the topology with as many web workers as its servers have cores."""
+    most = settings.autoscale or settings.servers or rung.servers
+    largest = replace(rung, servers=most)
+    if settings.cores is not None:
+        largest = largest.with_allowance(settings.cores)
+    elif not where.spread:
+        largest = largest.with_cores(len(os.sched_getaffinity(0)))
+    elif rung.balanced:
+        # Every host must compute the same size, because it sets `max_connections`.
+        hosts = [where.private(f"app{n + 1}") for n in range(most)]
+        shares = (where.spread.cores[host] / hosts.count(host) for host in hosts)
+        largest = largest.with_allowance(min(shares))
+    else:
+        host = where.private("server" if rung.together else "app1")
+        largest = largest.with_cores(where.spread.cores[host])
+    return replace(largest, servers=rung.servers)
 
 
 def _database(
@@ -226,7 +244,9 @@ async def _install(plan: Plan, settings: Settings, secrets: Secrets) -> None:
 def _software(settings: Settings, rung: Rung) -> dict[str, str]:
     all_cores = len(os.sched_getaffinity(0))
     found = {"cores": f"all {all_cores}"}
-    if rung.pinned:
+    if settings.cores is not None:
+        found["cores"] = f"sized for {settings.cores:g} per server"
+    elif rung.pinned:
         found["cores"] = "1 each for web and database"
     if settings.database_dsn is None:
         found["postgresql"] = version_of(find(POSTGRES, data_folders(settings.folder)))

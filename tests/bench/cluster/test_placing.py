@@ -75,7 +75,7 @@ def test_unknown_and_repeated_names_are_errors():
     [
         ('[[host]]\nname = "a"\nholds = ["db1"]', "", "need --cluster"),
         ('[[fault]]\nkind = "kill"\nwhole_host = true', "", "need --cluster"),
-        ('[[fault]]\nkind = "crash"\nwhole_host = true', "", "whole_host: use kill"),
+        ('[[fault]]\nkind = "crash"\nwhole_host = true', "", "whole_host: use"),
         ("", "--cluster tls://a:1 --workers tcp://a:1", "leave out --workers"),
         ("", "--cluster tls://a:1 --target cdn", "cdn depends on the loopback"),
         ("", "--cluster tls://a:1 --sites london,tokyo", "emulated sites"),

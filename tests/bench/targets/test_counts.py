@@ -1,0 +1,144 @@
+"""Tests of counts in target names, and of servers sized to a CPU allowance."""
+
+import argparse
+import os
+from pathlib import Path
+
+import pytest
+
+from chandlery.bench.errors import BenchError
+from chandlery.bench.results import descriptor
+from chandlery.bench.sites import placement, sites_of
+from chandlery.bench.targets.launch import up_command
+from chandlery.bench.targets.spec import (
+    across_sites,
+    components_of,
+    parse_target,
+    with_detection,
+)
+from chandlery.central_baseline import cli, config
+from chandlery.central_baseline.composition.compose import compose
+from chandlery.central_baseline.composition.web_tier import WebServer
+from chandlery.central_baseline.config import Layout, Settings
+from chandlery.central_baseline.errors import UsageError
+from chandlery.central_baseline.rungs import RUNGS
+from chandlery.common.processes.component import Component
+
+
+def composed(name: str, folder: Path, cores: float | None = None) -> list[Component]:
+    """Return the components that the target's `central up` command would start."""
+    parser = argparse.ArgumentParser()
+    cli.configure(parser)
+    given = parser.parse_args(up_command(parse_target(name), folder / "t", cores)[2:])
+    layout = Layout(given.dir)
+    layout.claim(given.rung)
+    counts = {key: getattr(given, key) for key in ("servers", "replicas", "cores")}
+    plan = compose(Settings(given.rung, given.dir, **counts), layout)
+    return [part for group in plan.start_groups for step in group for part in step]
+
+
+def workers_of(parts: list[Component]) -> list[WebServer]:
+    servers = [server for part in parts for server in part.servers]
+    return [server for server in servers if isinstance(server, WebServer)]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "horizontal-web-1",
+        "horizontal-web-8",
+        "replicated-web-4-replicas-2",
+        "redundant-replicas-4-web-3-detect-30s",
+        "cached-web-4",
+        "single-size-2",
+    ],
+)
+def test_components_of_a_counted_name_are_those_started(
+    name: str, tmp_path: Path
+) -> None:
+    expected = dict(components_of(parse_target(name)))
+    expected.pop(descriptor.PRIMARY, None)
+    assert {part.name: part.role for part in composed(name, tmp_path)} == expected
+
+
+def test_count_limits_equal_those_of_central_up() -> None:
+    assert descriptor.WEB_SERVERS_MAX == config.MAX_SERVERS
+    assert descriptor.STANDBYS_MAX == config.MAX_REPLICAS
+
+
+def test_followers_come_after_the_validators_and_combine_with_options() -> None:
+    spec = parse_target("validators-2-followers-2-plain-size-3-detect-5s")
+    assert [*components_of(spec).values()] == ["validator"] * 2 + ["follower"] * 2
+    assert (spec.options, spec.size, spec.detection_s) == (("plain",), 3, 5)
+    assert "--followers 2" in " ".join(up_command(spec, Path("t")))
+
+
+@pytest.mark.parametrize(
+    ("name", "cause"),
+    [
+        ("single-web-2", "no load balancer"),
+        ("validators-4-web-2", "no load balancer"),
+        ("horizontal-replicas-2", "no standby"),
+        ("replicated-followers-1", "only a chain"),
+        ("horizontal-web-0", "between 1 and 8"),
+        ("horizontal-web-9", "between 1 and 8"),
+        ("replicated-replicas-1", "between 2 and 4"),
+        ("single-size-0", "between 1 and"),
+        ("validators-63-followers-2", "between 1 and 1"),
+        ("validators-4-proven-followers-1", "gateway"),
+        ("horizontal-web-2-web-3", "twice"),
+        ("horizontal-detect-5s-web-2", "must come last"),
+        ("single-size-2-detect-5s", "no detection timer"),
+        ("replicated-web-4-detect-5s", "from 20"),
+        ("horizontal-servers-4", "-web-N"),
+    ],
+)
+def test_impossible_name_is_refused_with_its_cause(name: str, cause: str) -> None:
+    with pytest.raises(BenchError, match=cause):
+        parse_target(name)
+
+
+def test_counts_survive_a_new_detection_timeout_and_sites() -> None:
+    timed = with_detection(parse_target("cached-web-4-detect-20s"), 30)
+    assert timed is not None
+    assert (timed.name, timed.rung) == ("cached-web-4-detect-30s", "cached")
+    assert across_sites(["redundant-web-4"]) == ("multi-region-web-4",)
+
+
+def test_followers_are_placed_at_sites_without_a_validator() -> None:
+    roles = components_of(parse_target("validators-1-followers-1"))
+    site_of = placement(sites_of("frankfurt,tokyo"), roles).site_of
+    assert site_of["node1"] != site_of["node2"]
+
+
+@pytest.mark.parametrize(
+    ("name", "cores", "workers"),
+    [("single", 0.2, 1), ("database", 2.5, 3), ("redundant-web-3", 2, 6)],
+)
+def test_web_servers_run_one_unpinned_worker_per_allowed_core(
+    name: str, cores: float, workers: int, tmp_path: Path
+) -> None:
+    found = workers_of(composed(name, tmp_path, cores))
+    assert [worker.cores for worker in found] == [None] * workers
+
+
+@pytest.mark.parametrize("name", ["single", "horizontal-web-4", "redundant", "cdn"])
+def test_topology_on_a_large_machine_runs_a_worker_per_core(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(16)))
+    assert len(workers_of(composed(name, tmp_path))) == 16
+
+
+@pytest.mark.parametrize("name", RUNGS)
+@pytest.mark.parametrize("cores", [0.1, 1, 8])
+def test_database_accepts_every_pooled_connection(name: str, cores: float) -> None:
+    rung = RUNGS[name].with_allowance(cores)
+    each = rung.web.connections + rung.web.reading_connections
+    assert rung.database.max_connections > rung.servers * rung.web.workers * each
+
+
+@pytest.mark.parametrize("cores", [0, -1, float("nan"), float("inf")])
+def test_allowance_out_of_range_is_refused(cores: float, tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match="--cores"):
+        Settings("single", tmp_path, cores=cores).check()
