@@ -106,10 +106,12 @@ def _published(rpc: JsonRpc) -> list[str]:
 
 
 def _plain(url: str) -> str:
+    """Normalize a URL. A sub-path keeps its final slash, which a proxy may need."""
     try:
-        return endpoint_url(url).rstrip("/")
+        url = endpoint_url(url)
     except Unreadable as error:
         raise ShopError(str(error), USAGE) from None
+    return url if urlsplit(url).path.strip("/") else url.rstrip("/")
 
 
 def _is_public(url: str) -> bool:

@@ -80,6 +80,7 @@ name: `python -m tests.programs geth`. A copy on PATH, as from conda-forge, also
 """
 UNPACKED = {
     "prometheus": ("prometheus",),
+    "nginx": ("nginx",),
     "pgbouncer": ("pgbouncer", "libc-ares2", "libevent-2.1-7"),
 }
 """Debian packages that are only unpacked, because installing would start a service."""
@@ -162,10 +163,11 @@ def python(name: str) -> Path:
 
 
 def judge(name: str) -> Path:
-    """Return the path of a program that validates deployment files, or skip
+    """Return the path of a program that validates or uses deployment files, or skip
     the test.
     """
-    places = (FOLDER / "judges/bin", FOLDER / "prometheus/usr/bin", SYSTEM_PATH)
+    folders = ("judges/bin", "prometheus/usr/bin", "nginx/usr/sbin")
+    places = (*(FOLDER / folder for folder in folders), SYSTEM_PATH)
     found = shutil.which(name, path=os.pathsep.join(map(str, places)))
     return Path(found) if found else lacking(name)
 

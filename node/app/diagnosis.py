@@ -27,6 +27,7 @@ NO_LINKS = "links are missing"
 NO_PEERS = "connected to nobody"
 NOT_DIALLABLE = "nobody can dial this node"
 CATCHING_UP = "catching up"
+NEEDS_SNAPSHOT = "the peers have pruned the next block"
 NOT_SIGNING = "this node does not sign"
 DISK_FILLING = "the disk will be full soon"
 CERTIFICATE = "the public certificate"
@@ -328,13 +329,18 @@ def findings(status: Status) -> list[Finding]:
 
 def network_findings(status: Status) -> list[Finding]:
     """Return the faults that concern the whole network."""
-    found = [*_doubles(status), *_stall(status), *_validators(status)]
+    found = [*_doubles(status)]
+    # A node that is stuck in the past cannot judge today's chain and validators.
+    if not status.get("needs_snapshot"):
+        found += [*_stall(status), *_validators(status)]
     others = (*clocks_off(status), *left_behind_at(status))
     return found + [Finding(*told) for told in others]
 
 
 def own_findings(status: Status) -> list[Finding]:
     """Return the faults that concern only this node."""
+    if status.get("needs_snapshot"):
+        return [_behind_pruned_peers(status), *_own_machine(status), *_evidence(status)]
     return [
         *_own_links(status),
         *_own_signing(status),
@@ -557,6 +563,17 @@ def _own_links(status: Status) -> Iterator[Finding]:
             int(status["syncing"][k], 16) for k in ("currentBlock", "highestBlock")
         )
         yield Finding(CATCHING_UP, f"catching up: block {now} of {goal}")
+
+
+def _behind_pruned_peers(status: Status) -> Finding:
+    height, goal = status["head"]["height"], int(status["syncing"]["highestBlock"], 16)
+    return Finding(
+        NEEDS_SNAPSHOT,
+        f"this node is at block {height} of {goal} and cannot catch up, because its "
+        f"peers have pruned block {height + 1}: run `chandlery snapshot NODE_DIR FILE` "
+        "on one of them, stop this node, and run `chandlery restore NODE_DIR FILE`; or "
+        "add an unpruned node to [p2p] peers",
+    )
 
 
 def _is_apart(row: Status) -> bool:

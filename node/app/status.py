@@ -85,6 +85,7 @@ def status_json(
             if known.unreachable
         },
         "syncing": _syncing(status),
+        "needs_snapshot": status.needs_snapshot,
         "ready": status.is_at_head and not is_overdue,
         "pool": {"executable": status.pool_executable, "gapped": status.pool_gapped},
         "disk_full": status.disk_full,
@@ -100,6 +101,7 @@ def _peer(peer: PeerInfo, details: Mapping[Address, PeerDetails]) -> dict[str, A
         "endpoint": peer.endpoint,
         "inbound": peer.inbound,
         "height": peer.height,
+        "oldest": peer.oldest,
         "version": details.get(peer.address, NOBODY).version,
     }
 

@@ -191,8 +191,10 @@ class RpcServer:
         siblings: Siblings | None = None,
         pages: Pages | None = None,
         gate: RequestGate | None = None,
+        front_pages: tuple[str, ...] = FRONT_PAGES,
     ) -> None:
         """Raise TokenTooShort if the configured token is too short."""
+        self._front_pages = front_pages
         self._tls = tls
         self._chain = chain
         self._config = config
@@ -307,7 +309,7 @@ class RpcServer:
         if self._pages and request.method in ("GET", "HEAD"):
             if (page := self._pages.find(request)) is not None:
                 return page
-            for name in FRONT_PAGES:
+            for name in self._front_pages:
                 if request.path == "/" and name in self._pages.names:
                     return web.Response(status=302, headers={"Location": f"{name}/"})
         if request.path in RPC_PATHS or request.method == "CONNECT":

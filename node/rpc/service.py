@@ -89,24 +89,25 @@ class RpcService:
 
         facts = {
             "world": "chain",
-            "rpc": "/",
+            "rpc": "../",  # Relative to the page, because a proxy may add a sub-path.
+            "explorer": "../explorer/",
             "chain_id": self._chain.chain_id,
             "client": self._chain.client_version,
         }
-        own, folder = {**facts, "explorer": "../explorer/"}, self._directory
+        folder = self._directory
         server = RpcServer(
             *(self._chain, self.dispatcher, self._config),
             siblings=Siblings(folder),
-            pages=Pages(own, folder, (), self._public_urls),
+            pages=Pages(facts, folder, (), self._public_urls),
             gate=self._new_gate(self.dispatcher, self._config),
         )
         await server.start()
         self._servers.append(server)
         self.port = server.port
         if self._public is not None:
-            # Leave the block explorer off the public port, because it shows the node's
-            # peers and transaction pool.
-            pages = Pages(facts, folder, ("explorer",), self._public_urls)
+            # The public port does not reveal the node's peers and transaction pool, so
+            # the explorer leaves out those views.
+            pages = Pages({**facts, "is_public": True}, folder, (), self._public_urls)
             public = self._public_server(self._public, pages)
             await public.start()
             self._servers.append(public)
@@ -135,7 +136,9 @@ class RpcService:
             tls = RenewedCertificate(self._directory or Path(), public).context
         settings = public_settings(self._config, public)
         gate = self._new_gate(dispatcher, settings)
-        return RpcServer(self._chain, dispatcher, settings, tls, None, pages, gate)
+        return RpcServer(
+            self._chain, dispatcher, settings, tls, None, pages, gate, ("shop",)
+        )
 
     async def stop(self) -> None:
         """Close connections and subscriptions."""

@@ -334,14 +334,15 @@ class ChainMethods:
         - `head`: the latest block's `height`, `hash`, `timestamp` and `age_s`, and
           whether the next block is `overdue`.
         - `syncing`: the result of `eth_syncing`, or null if the node is not syncing.
+        - `needs_snapshot`: whether every peer that is ahead has pruned the next block.
         - `consensus`: the current `height`, `round`, `phase` and `proposer`. Its
           `signing` is `yes`, `observer`, or the reason why the validator does not sign.
         - `quorum`: the number of signatures that a block needs.
         - `validators`: each validator's `address` and `version`, whether it is
           `connected` and `signs`, the message types `heard` from it in this round, its
           `round_trip_ms`, and its clock offset `clock_ahead_s`.
-        - `peers`: each connected peer's `address`, `endpoint`, `height` and `version`,
-          and whether the connection is `inbound`.
+        - `peers`: each connected peer's `address`, `endpoint`, `height`, `oldest`
+          block and `version`, and whether the connection is `inbound`.
         - `unreachable`: the reason why a peer cannot be dialled, by address.
         - `pool`: the number of `executable` transactions, and of `gapped` ones, which
           wait for an earlier nonce.

@@ -14,12 +14,21 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from chandlery.common.jsonrpc import NoAnswer, RpcAnswerError, call
 from chandlery.common.ports import free_ports
 from chandlery.common.timing import wait_until
+from chandlery.node import config
+from chandlery.node.app import chain_verifier, restore, snapshot
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.cli.main import main
-from chandlery.node.networks.layout import NetworkPlan, create_network, read_node
+from chandlery.node.networks.layout import (
+    NetworkPlan,
+    change_settings,
+    create_network,
+    read_node,
+)
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED
 from chandlery.node.storage.snapshot_file import read_manifest
 
@@ -28,13 +37,22 @@ DEADLINE_S = 120.0
 CONSENSUS = ConsensusConfig(
     gathering_ms=0,
     min_block_interval_ms=0,
-    empty_block_period_ms=500,
+    empty_block_period_ms=1_000,
     round_timeout_ms=1_000,
 )
 PRELOADED = [
     *("pytest", __name__, "chandlery.node.app.main", "chandlery.node.cli.node"),
     *("chandlery.node.execution.native", "chandlery.shop_contract.page"),
 ]
+
+
+def shorten_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let nodes keep 48 blocks instead of 512, and snapshots 17 instead of 257. Pruning
+    then needs a tenth of the blocks. Only BLOCKHASH needs the real limits.
+    """
+    monkeypatch.setattr(config, "MIN_KEPT_BLOCKS", 48)
+    for module in (chain_verifier, restore, snapshot):
+        monkeypatch.setattr(module, "ANCESTORS", 17)
 
 
 def run(*words: object) -> int:
@@ -63,7 +81,8 @@ def until(condition: Callable[[], Any], what: str) -> Any:
     return wait_until(attempt, what, DEADLINE_S, 0.25)
 
 
-def _serve(output: Path, words: list[str]) -> None:
+def _serve(output: Path, words: list[str], min_kept_blocks: int) -> None:
+    config.MIN_KEPT_BLOCKS = min_kept_blocks
     with output.open("ab") as file:
         for descriptor in (1, 2):
             os.dup2(file.fileno(), descriptor)
@@ -82,7 +101,7 @@ class Server:
             context = multiprocessing.get_context("forkserver")
             context.set_forkserver_preload(PRELOADED)
             self.process = context.Process(
-                target=_serve, args=(self.output, self._words)
+                target=_serve, args=(self.output, self._words, config.MIN_KEPT_BLOCKS)
             )
             self.process.start()
 
@@ -131,6 +150,25 @@ class Node(Server):
         )
         paths = {"NODE": self.directory, "BACKUP": self.backup}
         must(*(paths.get(word, word) for word in command.split()), *flags)
+
+    def configure(self, settings: dict[str, Any]) -> None:
+        change_settings(self.directory / "node.toml", settings)
+
+    def restart_pruning(self) -> None:
+        """Restart the node, so that it keeps as few blocks as it may."""
+        self.kill()
+        self.configure(
+            {
+                "storage.archive": False,
+                "storage.keep_blocks": config.MIN_KEPT_BLOCKS,
+                "storage.state_window": min(128, config.MIN_KEPT_BLOCKS),
+                "executor.checkpoint_blocks": 8,
+            }
+        )
+        self.start()
+
+    def needs_snapshot(self) -> bool:
+        return bool(self.call("qbft_status")["needs_snapshot"])
 
     def stored_heights(self) -> set[int]:
         path = self.directory / "blocks/blocks.db"

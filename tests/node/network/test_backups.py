@@ -7,9 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.node.networks.layout import change_settings
-from tests.node.network.operated import Network, Node, procedures
-from tests.node.network.walk import PRUNING, Customer
+from chandlery.node.app.diagnosis import NEEDS_SNAPSHOT, own_findings
+from tests.node.network.operated import (
+    Network,
+    Node,
+    procedures,
+    shorten_history,
+    until,
+)
+from tests.node.network.walk import Customer
 
 
 def lose(node: Node, folder: str = "") -> Node:
@@ -26,10 +32,17 @@ def behind_pruned_peers(network: Network, row: str) -> None:
     *peers, late = network.nodes
     network.close()
     for peer in peers:
-        change_settings(peer.directory / "node.toml", PRUNING)
-        peer.start()
+        peer.restart_pruning()
     height = network.newest().height() + 2
     Customer(network).make_blocks_until_pruned(height, peers)
+    late.start()
+    until(late.needs_snapshot, "the node notices that its peers have pruned")
+    assert late.call("eth_syncing")
+    status = late.call("qbft_status")
+    assert not status["ready"]
+    assert [finding.subject for finding in own_findings(status)][:1] == [NEEDS_SNAPSHOT]
+    assert all(peer["oldest"] > height for peer in status["peers"])
+    late.kill()
     network.follow(row, [late], NEWEST=peers[0].directory)
 
 
@@ -105,8 +118,9 @@ LOSSES: dict[str, tuple[Callable[[Network, str], None], list[int]]] = {
     [(row, size) for row in procedures() for size in LOSSES[row][1]],
 )
 def test_a_documented_recovery_ends_with_new_blocks(
-    tmp_path: Path, row: str, validators: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, row: str, validators: int
 ) -> None:
+    shorten_history(monkeypatch)
     with closing(Network(tmp_path, validators)) as network:
         network.start()
         for node in network.nodes:

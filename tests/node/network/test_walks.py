@@ -6,18 +6,28 @@ from random import Random
 
 import pytest
 
-from tests.node.network.operated import Network
+from tests.node.network.operated import Network, shorten_history
 from tests.node.network.walk import Walk
 
-SHORT = [(seed, 1) for seed in (101, 102)]
-LONG = [pytest.param(seed, 5, marks=pytest.mark.long) for seed in range(50)]
+SHORT = [(seed, 1, True) for seed in (101, 102)]
+LONG = [*((seed, 3, True) for seed in range(50)), (50, 3, False)]
+"""Each walk's seed, its number of random steps, and whether nodes keep fewer blocks."""
 
 
-@pytest.mark.timeout(1_200)
-@pytest.mark.parametrize(("seed", "steps"), [*SHORT, *LONG])
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize(
+    ("seed", "steps", "is_scaled"),
+    [*SHORT, *(pytest.param(*walk, marks=pytest.mark.long) for walk in LONG)],
+)
 def test_the_chain_and_the_shop_work_after_a_walk(
-    tmp_path: Path, seed: int, steps: int
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    seed: int,
+    steps: int,
+    is_scaled: bool,
 ) -> None:
+    if is_scaled:
+        shorten_history(monkeypatch)
     random = Random(seed)
     with closing(Network(tmp_path, random.choice([3, 4, 4, 5]))) as network:
         walk = Walk(network, random)

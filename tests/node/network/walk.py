@@ -16,8 +16,7 @@ from typing import Any
 from chandlery.common.jsonrpc import RpcAnswerError
 from chandlery.common.keystore import public_bytes
 from chandlery.common.ports import free_ports
-from chandlery.node.config import MIN_KEPT_BLOCKS
-from chandlery.node.networks.layout import change_settings
+from chandlery.node import config
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.shop_contract.artifact import (
     decode_event,
@@ -43,11 +42,6 @@ from tests.node.network.operated import (
     until,
 )
 
-PRUNING = {
-    "storage.archive": False,
-    "storage.keep_blocks": MIN_KEPT_BLOCKS,
-    "executor.checkpoint_blocks": 8,
-}
 PRUNED = 4444
 MAX_NODES = 5
 
@@ -71,7 +65,7 @@ class Customer:
         return receipt
 
     def make_blocks_until_pruned(self, height: int, pruning: Sequence[Node]) -> None:
-        node, end = self.network.newest(), height + MIN_KEPT_BLOCKS + 16
+        node, end = self.network.newest(), height + config.MIN_KEPT_BLOCKS + 16
         while int(self.send(node, self.account.address)["blockNumber"], 16) < end:
             pass
         until(lambda: all(one.oldest() > height for one in pruning), "nodes prune")
@@ -95,11 +89,14 @@ class Shop(Customer):
         self._context = bytes.fromhex(self.address[2:] + self.account.address[2:])
         self.receipts: list[Any] = []
 
+    def sealed(self, address: str) -> bytes:
+        return seal(address, self._public_key, self._context)
+
     def order(self) -> None:
         number = len(self.receipts) + 1
         sku = list(default_catalogue().skus.values())[number]
         design = sku.design.shape, sku.design.size, sku.design.scent
-        envelope = seal(f"{number} Wick Lane", self._public_key, self._context)
+        envelope = self.sealed(f"{number} Wick Lane")
         data = encode_call(
             "place", *design, 1, sku.price, number.to_bytes(32), envelope
         )
@@ -178,6 +175,8 @@ class Walk:
 
     def __init__(self, network: Network, random: Random) -> None:
         self.network, self.random = network, random
+        if random.random() < 0.2:
+            random.choice(network.nodes).configure({"executor.kind": "pyevm"})
         network.start()
         self.shop = Shop(network)
         self._repair: Callable[[], object] | None = None
@@ -195,10 +194,9 @@ class Walk:
             self.copy_back,
         ]
         others = [self.kill, self.power_cut, self.restore, self.back_up, self.join]
+        others += [self.link_folders, self.change_validators]
         steps = [self.prune, self.change_validators, self.random.choice(losses)]
-        steps += self.random.choices(
-            [*losses, *others, self.change_validators], k=count
-        )
+        steps += self.random.choices([*losses, *others], k=count)
         self.random.shuffle(steps)
         for step in steps:
             self.shop.order()
@@ -248,9 +246,9 @@ class Walk:
         self.network.assert_healthy()
 
     def _catches_up(self, node: Node, height: int) -> bool:
-        if (own := node.height()) >= height:
+        if node.height() >= height:
             return True
-        if all(n.oldest() > own + 1 for n in self.network.nodes if n is not node):
+        if node.needs_snapshot():
             node.kill()
             self._restore_from_peer(node)
             node.start()
@@ -276,6 +274,15 @@ class Walk:
         node.kill()
         return node
 
+    def link_folders(self) -> None:
+        """Move a node's data to another disk, and restore a backup over it."""
+        node, disk = self.kill(), self._spare_folder()
+        disk.mkdir()
+        for folder in (node.directory / "blocks", node.directory / "state"):
+            if not folder.is_symlink():
+                folder.symlink_to(folder.rename(disk / folder.name))
+        self._repair = partial(self._restore_backup, node, node.backup)
+
     def power_cut(self) -> None:
         running = self.network.running()
         self.network.close()
@@ -294,7 +301,10 @@ class Walk:
 
     def lose_folder(self) -> None:
         node = self.kill()
-        shutil.rmtree(node.directory / self.random.choice(["blocks", "state"]))
+        folder = node.directory / self.random.choice(["blocks", "state"])
+        shutil.rmtree(disk := folder.resolve())
+        if folder.is_symlink():
+            disk.mkdir()  # The operator mounts a new disk.
         download = partial(self.network.follow, "Blocks, without a backup", [node])
         restore = partial(self._restore_backup, node, node.backup)
         self._repair = self.random.choice([download, restore])
@@ -330,13 +340,13 @@ class Walk:
 
     def back_up(self) -> None:
         for node in self.network.running():
-            node.back_up(*self.random.choice([(), ("--blocks", 257)]))
+            node.back_up(*self.random.choice([(), ("--blocks", 1)]))
 
     def join(self) -> None:
         self.heal()
         if len(self.network.nodes) < MAX_NODES:
             source = self.random.choice(self.network.nodes)
-            source.back_up("--blocks", 257)
+            source.back_up("--blocks", 1)
             self.network.join(*self.random.choice([(), ("--snapshot", source.backup)]))
             self.heal()
             for node in self.network.nodes:  # The backups lack the new invitation.
@@ -359,7 +369,5 @@ class Walk:
             running, len(running) - self.random.choice([0, 0, 1])
         )
         for node in pruning:
-            node.kill()
-            change_settings(node.directory / "node.toml", PRUNING)
-            node.start()
+            node.restart_pruning()
         self.shop.make_blocks_until_pruned(self.network.newest().height(), pruning)

@@ -4,6 +4,8 @@ pausing.
 
 from pathlib import Path
 
+import pytest
+
 from tests.browser import Shopper
 from tests.common.wording import mentions
 from tests.shop_contract.storefront.conftest import (
@@ -160,3 +162,40 @@ def test_the_board_on_central(central_shop: CentralShop, visit: Visit) -> None:
     assert button.is_enabled()
     work_through(board, number)
     change_shelf(board)
+
+
+@pytest.mark.parametrize("backend", ["central", "chain"])
+def test_a_new_saved_address_reaches_exactly_the_orders_that_the_page_names(
+    request: pytest.FixtureRequest, visit: Visit, backend: str
+) -> None:
+    shop, is_central = request.getfixturevalue(f"{backend}_shop"), backend == "central"
+    url = f"{shop.url}/" if is_central else f"{shop.urls[0]}/shop/"
+    buyer = visit(url, "#account")
+    if is_central:
+        buyer.type("#name", "saved.address")
+        buyer.type("#password", "a long enough password")
+    buyer.click("#register" if is_central else "#make-key")
+    notice(buyer, "signed-in")
+    save_address(buyer, "1 Old Street")
+    typed = place(buyer, "1 Old Street")
+    design(buyer, "pillar", "large", "orange", 1)
+    buyer.click("#buy")
+    saved = order_number(buyer)
+    save_address(buyer, "2 New Street")
+    assert mentions(buyer.text("#profile-state"), "orders that use it")
+    assert mentions(buyer.text("#own-addresses"), "typed", "keeps")
+    for number, address in ((typed, "1 Old Street"), (saved, "2 New Street")):
+        buyer.open(f"#order/{number}")
+        assert buyer.text("#facts .address") == address
+        buyer.click(f"#cancel-{number}")
+        buyer.click("#yes")
+        buyer.wait_for("#facts[data-status='cancelled']")
+    # The saved address may change again, so an order that has ended does not show it.
+    assert not buyer.find("#facts .address")
+
+
+def save_address(buyer: Shopper, address: str) -> None:
+    buyer.go("account")
+    buyer.type("#profile-address", address)
+    buyer.click("#save-address")
+    notice(buyer, "address-saved")

@@ -4,7 +4,7 @@
 import { ShopError } from "./errors.js";
 import RULES from "./rules.js";
 
-const CLAIM_DAYS = RULES.claim_window_s / 86_400;
+export const CLAIM_DAYS = RULES.claim_window_s / 86_400;
 
 export const REASONS = {
   already_placed: "Some of this had already been ordered, and is under “My orders”. Nothing else was ordered: check your basket before you pay again.",
@@ -64,7 +64,8 @@ export const REASONS = {
   wrong_demo_key: "This is not a key. A key has 64 hexadecimal digits.",
   unreadable_address: "This address cannot be read with the key file that you chose.",
   node_behind: "The shop is catching up. Try again in a moment.",
-  history_pruned: "This order is so old that the shop's computers no longer keep its history.",
+  history_pruned: "This order is so old that the shop's computers no longer keep all of its history.",
+  address_pruned: "The shop's computers no longer have this address. Ask the buyer to enter it again on the order's page.",
   unproven: "The shop's answer could not be verified, so it is not shown. Try again later.",
   refused: "The shop refused this, and this attempt did nothing.",
   unexpected: "Something went wrong on this page. Reload it, and check “My orders” if you were ordering.",

@@ -62,6 +62,15 @@ const BLOCKS_A_QUERY = 1_000; // The range of the first queries, and of all if a
 const QUERIES_A_BATCH = 10;
 const PRUNED_HISTORY = 4444; // The error code of a node that no longer has the blocks.
 
+// A node has pruned blocks that a search needs. `logs` are the matches in its remaining blocks.
+export class HistoryPruned extends Refused {
+  constructor(logs) {
+    super("the node has pruned these blocks", "history_pruned");
+    this.logs = logs;
+    this.steps = []; // See History.of.
+  }
+}
+
 export const topicOf = (event) => toHex(keccak_256(utf8(EVENTS[event])));
 
 export const wordOf = (value) => "0x" + BigInt(value).toString(16).padStart(64, "0");
@@ -181,7 +190,7 @@ export class Contract {
 
   // Matching logs, oldest first, as the asked node reports them. The newest blocks are searched
   // first. Unless that is `enough(logs)`, one request covers all older blocks, which a node
-  // answers from its log index.
+  // answers from its log index. Throws HistoryPruned if the node's remaining blocks are not enough.
   async logsBack(ask, topics, enough) {
     const hex = (number) => "0x" + number.toString(16);
     const query = (fromBlock, last) => [
@@ -203,9 +212,13 @@ export class Contract {
         to = next;
       } catch (error) {
         if (error.code === PRUNED_HISTORY) {
-          found = [...(await ask([query("earliest", to)]))[0], ...found];
+          const [rest] = await ask([query("earliest", to)]).catch((again) => {
+            if (again.code !== PRUNED_HISTORY) throw again;
+            return [[]]; // Even the block `to` is pruned.
+          });
+          found = [...rest, ...found];
           if (enough(found)) return found;
-          throw Object.assign(error, { reason: "history_pruned" });
+          throw new HistoryPruned(found);
         }
         if (!(error instanceof Refused) || span === BLOCKS_A_QUERY) throw error;
         widest = BLOCKS_A_QUERY;

@@ -25,7 +25,9 @@ export function nodesOf({ rpc, shop, genesis }) {
   const nodes = [...named, ...kept].filter(mayAsk);
   if (!rpc) return nodes;
   const own = new URL(rpc, location.href);
-  const isOwn = ({ url }) => new URL(url).origin === own.origin;
+  // Behind a proxy, several nodes can share an origin and differ in their sub-paths.
+  const place = ({ origin, pathname }) => origin + pathname.replace(/\/$/, "");
+  const isOwn = ({ url }) => place(new URL(url)) === place(own);
   const name = named.find(isOwn)?.name ?? own.host;
   return [{ name, url: rpc }, ...nodes.filter((node) => !isOwn(node))];
 }

@@ -2,13 +2,15 @@
 // in the format of `chandlery shop receipt`, which `chandlery verify` checks offline.
 
 import { fromHex, toHex } from "../bytes.js";
+import { Refused } from "../errors.js";
 import RULES from "../rules.js";
 import { keccak_256 } from "../vendor/sha3.js";
 import { decode } from "./abi.js";
-import { topicOf, wordOf } from "./contract.js";
+import { HistoryPruned, topicOf, wordOf } from "./contract.js";
 import { check } from "./trie.js";
 
 const MAX_KEPT = 500; // Cached proofs, which never become outdated.
+const UNKNOWN_METHOD = -32601;
 
 export class History {
   #contract;
@@ -24,20 +26,32 @@ export class History {
   }
 
   // The steps [{log, block, time, hash, proof}], oldest first. They must reach the order's proven
-  // status, which exposes a node that omits the last one.
-  of({ id, status }) {
-    const { rpc, state } = this.#contract;
-    return rpc.first(async (ask) => {
-      const events = [topicOf("OrderPlaced"), topicOf("OrderMoved")];
-      const isPlaced = (logs) => logs.some((log) => log.topics[0] === events[0]);
-      const logs = await this.#contract.logsBack(ask, [events, wordOf(id)], isPlaced);
-      const steps = state.isProven
-        ? await this.#proofs(ask, logs, [events, wordOf(id)])
-        : await this.#told(ask, logs);
-      const last = steps.findIndex((step) => statusOf(step.log) === status);
-      check(last >= 0, "a step of the order is missing");
-      return steps.slice(0, last + 1);
-    });
+  // status, which exposes a node that omits the last one. If no node has all steps because they
+  // are pruned, this throws HistoryPruned with the remaining `steps`, which may be none.
+  async of({ id, status }) {
+    const topics = [[topicOf("OrderPlaced"), topicOf("OrderMoved")], wordOf(id)];
+    const isPlaced = (logs) => logs.some((log) => log.topics[0] === topicOf("OrderPlaced"));
+    let pruned = null;
+    const search = async (ask) => {
+      const logs = await this.#contract.logsBack(ask, topics, isPlaced).catch(async (error) => {
+        if (!(error instanceof HistoryPruned)) throw error;
+        const steps = await this.#stepsUpTo(status, ask, error.logs, topics);
+        if (!pruned || steps.length > pruned.steps.length) pruned = Object.assign(error, { steps });
+        throw error; // Another node may have kept more.
+      });
+      const steps = await this.#stepsUpTo(status, ask, logs, topics);
+      check(steps.length, "a step of the order is missing");
+      return steps;
+    };
+    return this.#contract.rpc.first(search).catch((error) => Promise.reject(pruned ?? error));
+  }
+
+  // The steps in `logs` up to the one that reached `status`; none if that step is missing.
+  async #stepsUpTo(status, ask, logs, topics) {
+    const steps = this.#contract.state.isProven
+      ? await this.#proofs(ask, logs, topics)
+      : await this.#told(ask, logs);
+    return steps.slice(0, steps.findIndex((step) => statusOf(step.log) === status) + 1);
   }
 
   async #proofs(ask, logs, [events, id]) {
@@ -84,18 +98,25 @@ export class History {
     return (gas * price) / (orders || 1n);
   }
 
-  // Finds the envelope with the hash that the contract stores for an order.
+  // Finds the envelope with the hash that the contract stores for an order. A node that has pruned
+  // the envelope's block still serves it by that hash.
   envelopeOf({ id, buyer }, digest) {
     const own = [topicOf("OrderDelivery"), wordOf(id)];
     const profile = [topicOf("ProfileChanged"), wordOf(buyer)];
     const envelopeIn = (log) => decode(["bytes32", "bytes"], fromHex(log.data))[1];
     const isIt = (log) => toHex(keccak_256(envelopeIn(log))) === digest;
     return this.#contract.rpc.first(async (ask) => {
+      let isPruned = false;
       for (const topics of [own, profile]) {
-        const logs = await this.#contract.logsBack(ask, topics, (all) => all.some(isIt));
+        const logs = await this.#contract.logsBack(ask, topics, (all) => all.some(isIt)).catch((error) => {
+          if (!(error instanceof HistoryPruned)) throw error;
+          isPruned = true;
+          return [];
+        });
         const found = logs.find(isIt);
         if (found) return envelopeIn(found);
       }
+      if (isPruned) return preimageOf(ask, digest);
       throw new Error("no envelope was found in the chain's logs");
     });
   }
@@ -112,6 +133,17 @@ export class History {
       proofs: [...new Set(steps.map(({ proof }) => proof))],
     };
   }
+}
+
+// The value with this hash that a pruned block logged. Nodes of earlier releases did not keep it.
+async function preimageOf(ask, digest) {
+  const [value] = await ask([["chandlery_getPreimage", digest]]).catch((error) => {
+    if (error.code !== UNKNOWN_METHOD) throw error;
+    return [null];
+  });
+  if (!value) throw new Refused("the node has pruned the envelope", "address_pruned");
+  check(toHex(keccak_256(fromHex(value))) === digest, "it is another envelope");
+  return fromHex(value);
 }
 
 // The number of orders in a node's receipt.

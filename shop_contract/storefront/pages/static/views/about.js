@@ -3,7 +3,7 @@
 
 import { linkTo } from "../anchor.js";
 import { folded, h, heading } from "../dom.js";
-import { SEEN } from "../words.js";
+import { CLAIM_DAYS, SEEN } from "../words.js";
 import { writeTo } from "./orders.js";
 
 export async function aboutView({ world }) {
@@ -38,7 +38,7 @@ function shoppersWords(world) {
     ],
     [
       "Your money",
-      "It is set aside when you order, and the shop gets it only after delivery. If the shop is late, you can get back what the candle cost on your order's page.",
+      `It is set aside when you order, and the shop gets it after delivery. If the shop is late, you can get back what the candle cost on your order's page. For a candle that was sent but is overdue, you have ${CLAIM_DAYS} days to do so; after that, the shop may take the money.`,
     ],
     ["Your address", `Only the shop can read it. ${ERASED[world.kind]}`],
     ["What others see", SEEN[world.kind]],
@@ -86,7 +86,7 @@ const TOLD = [
 ];
 
 const anyway = () => [
-  "The contract holds your money until you or the courier confirm the delivery. If the shop misses a deadline you take the money back without asking. A courier appointed by the shop can confirm a delivery that never came: the contract cannot protect you from that.",
+  "The contract holds your money until you or the courier confirm the delivery, or until your time to claim an overdue parcel has run out. If the shop misses a deadline you take the money back without asking. A courier appointed by the shop can confirm a delivery that never came: the contract cannot protect you from that.",
   [
     "Whoever gave you this page: it could have been changed to say anything. To avoid that trust, keep the shop as one file (",
     h("code", {}, "chandlery shop page"),

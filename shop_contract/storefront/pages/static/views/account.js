@@ -160,13 +160,20 @@ async function addressPart(app) {
     app.attempt(save, store);
   };
   const state = has
-    ? "An address is saved. Only the shop can open it, so this page cannot show it. A new one replaces it for every order not yet shipped."
+    ? "An address is saved. Only the shop can open it, so this page cannot show it. A new one replaces it, also for the orders that use it and are not yet shipped."
     : "No saved address.";
   return h(
     "form",
     { class: "panel", onsubmit },
     h("h2", {}, "Delivery address"),
     h("p", { id: "profile-state", "data-state": has ? "saved" : "none" }, state),
+    h(
+      "p",
+      { id: "own-addresses" },
+      "If you typed an address for an order, that order keeps it. You can change it under ",
+      h("a", { href: "#orders" }, "My orders"),
+      ".",
+    ),
     field("New address", area, "Only the shop can read it."),
     save,
     h(

@@ -16,6 +16,7 @@ const QUEUES = [
   ["moulding", "To ship"],
   ["shipped", "On the way"],
 ];
+const LABEL_COUNTS = "The parcel's label counts: a buyer may have saved a new address since it was shipped.";
 const STAFF_ACTIONS = ["mould", "ship", "deliver", "refund", "release", "expire"];
 const pages = { paid: 1, moulding: 1, shipped: 1, finished: 1 }; // Pages shown of each list.
 const opened = new Set(); // The orders whose address is shown.
@@ -104,6 +105,7 @@ function queue(app, { catalogue, account, now, status, name, orders, more }) {
     "section",
     { "aria-labelledby": id, "data-queue": status },
     h("h2", { id }, `${name} (${orders.length}${more ? " or more" : ""})`),
+    key && items.length && status === "shipped" ? h("p", { class: "hint" }, LABEL_COUNTS) : null,
     items.length ? h("ul", { class: "cards" }, items) : h("p", { class: "hint" }, "Nothing."),
     more ? moreButton(app, `more-${status}`, "Show more", () => (pages[status] += 1)) : null,
   );
@@ -172,7 +174,7 @@ async function keyPart(app, isOwner) {
     app.attempt(file, async () => {
       if (!file.files.length) return;
       key = await openingKey(await file.files[0].text());
-      await app.done("key-loaded", "You can read addresses in this tab now, until you close it.");
+      await app.done("key-loaded", "You can read addresses in this tab now, until you reload or close it.");
     }),
   );
   const isOurs = key && equal(key.publicBytes, published);

@@ -328,7 +328,7 @@ function addressField({ demonstration }, hasProfile) {
   area.value = chosen.address;
   const hints = [
     "Only the shop can read it.",
-    hasProfile && "Leave it empty to use the address in your account.",
+    hasProfile && "Leave it empty to use the address in your account, even if you change that before shipping.",
     demonstration && "This shop is a demonstration: it sends nothing, so any address will do.",
   ];
   return field("Delivery address", area, hints.filter(Boolean).join(" "));

@@ -18,7 +18,7 @@ import { candle, nameOf } from "../candle.js";
 import { familiar, price, shown } from "../money.js";
 import { allowedActions, stepsAhead } from "../actions.js";
 import RULES from "../rules.js";
-import { ACTIONS, CONFIRMED, DONE, NEXT, NOTHING_SENT, STATUSES, STEPS } from "../words.js";
+import { ACTIONS, CONFIRMED, DONE, NEXT, NOTHING_SENT, REASONS, STATUSES, STEPS } from "../words.js";
 import { openPurchases } from "./open.js";
 
 let pages = 1; // How many pages of the buyer's orders are shown.
@@ -166,6 +166,9 @@ function orderParts(app, { catalogue, order, steps, allowed, redirect, owed, fee
       questions(world, order),
       h("h2", {}, "Where it is"),
       timeline(steps, ahead),
+      steps.some((step) => step.isPruned)
+        ? h("p", { class: "hint", id: "history-pruned" }, REASONS.history_pruned)
+        : null,
     ),
     allowed.includes("redirect") ? redirect : null,
   ];
@@ -304,7 +307,7 @@ function keepingPart(app, order, records) {
 
 // The blocks that hold an order's steps, how many validators signed them, and the amounts paid.
 function recordParts({ config, unit }, order, steps, fee) {
-  const blocks = [...new Map(steps.map((step) => [step.block, step])).values()];
+  const blocks = [...new Map(steps.filter((step) => !step.isPruned).map((step) => [step.block, step])).values()];
   const items = blocks.map(({ status, block, signed, of }) => {
     const words = `block ${block}`;
     const href = config.explorer && `${config.explorer}#block/${block}`;

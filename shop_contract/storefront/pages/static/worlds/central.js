@@ -229,7 +229,7 @@ export class CentralWorld {
   }
 
   async setProfile(address) {
-    const delivery = toHex(await this.#sealed(address));
+    const delivery = toHex(await this.#sealed(address, { isProfile: true }));
     return this.#api.ask("PUT", "/api/profile/delivery", { delivery });
   }
 
@@ -328,10 +328,10 @@ export class CentralWorld {
 
   setPaused = (paused) => this.#api.ask("PUT", "/api/paused", { paused });
 
-  async #sealed(address) {
+  async #sealed(address, { isProfile = false } = {}) {
     const key = fromHex(this.config.delivery_key);
     const envelope = await seal(address, key, utf8(`account ${this.me.account}`));
-    rememberAddress(envelope, address);
+    rememberAddress(envelope, address, isProfile);
     return envelope;
   }
 

@@ -8,7 +8,7 @@ import { rememberAddress } from "../addresses.js";
 import { remember } from "../anchor.js";
 import { concat, fromHex, toHex, utf8 } from "../bytes.js";
 import * as buying from "../chain/buying.js";
-import { Contract, wordOf } from "../chain/contract.js";
+import { Contract, HistoryPruned, wordOf } from "../chain/contract.js";
 import { learnNodes, nodesOf } from "../chain/directory.js";
 import { History, statusOf } from "../chain/history.js";
 import { Identity } from "../chain/identity.js";
@@ -30,6 +30,12 @@ const KIND_GAS = 109_000n;
 const PAGE = 64; // Orders that the contract returns per call.
 const READS = 10; // Calls per page of a list.
 const NO_CODE = "0xc5d2460186f7233c927e7db2dcc703c0e500b653ca82273b7bfad8045d85a470";
+
+function shownSteps({ log, block, time: at, hash, signed, of }) {
+  const step = { status: statusOf(log), at, block, hash, signed, of };
+  // An order is placed and paid in one transaction.
+  return step.status === "paid" ? [{ ...step, status: "placed" }, step] : [step];
+}
 
 export class ChainWorld {
   kind = "chain";
@@ -107,7 +113,7 @@ export class ChainWorld {
       price * (orders > 1 ? BASKET_GAS + KIND_GAS * BigInt(orders) : ORDER_GAS);
   }
 
-  feePaid = ([{ hash }]) => this.history.feeOf(hash);
+  feePaid = ([{ hash }]) => (hash ? this.history.feeOf(hash) : null);
 
   get paysFromWallet() {
     return this.signer !== null && this.signer.kind !== "demo key";
@@ -184,7 +190,7 @@ export class ChainWorld {
   // Places and pays all items in one transaction. `isOld`: an earlier attempt had placed them.
   async buyAll(items, { address, earlier, note }) {
     const { signer, contract, storage } = this;
-    const envelope = address ? await this.#sealed(address, signer) : new Uint8Array();
+    const envelope = address ? await this.#sealed(address, { signer }) : new Uint8Array();
     const done = await buying.buy(contract, storage, signer, items, { envelope, earlier, note });
     const { ids, receipt } = done;
     if (receipt) this.history.accept(receipt);
@@ -214,7 +220,7 @@ export class ChainWorld {
   }
 
   async setProfile(address) {
-    const envelope = await this.#sealed(address);
+    const envelope = await this.#sealed(address, { isProfile: true });
     return this.#transact("set_profile", [envelope], [toHex(envelope)]);
   }
 
@@ -289,21 +295,25 @@ export class ChainWorld {
     }
   }
 
-  // Every step with its time and block, from the contract's events.
+  // Every step with its time and block, from the contract's events. If the nodes have pruned the
+  // first steps, the order's own record stands in for them, marked with `isPruned`.
   async steps(order) {
-    const steps = await this.history.of(order);
-    return steps.flatMap(({ log, block, time: at, hash, signed, of }) => {
-      const step = { status: statusOf(log), at, block, hash, signed, of };
-      // An order is placed and paid in one transaction.
-      return step.status === "paid" ? [{ ...step, status: "placed" }, step] : [step];
-    });
+    try {
+      return (await this.history.of(order)).flatMap(shownSteps);
+    } catch (error) {
+      if (!(error instanceof HistoryPruned)) throw error;
+      const first = ["placed", "paid"].map((status) => ({ status, at: order.placedAt, isPruned: true }));
+      const kept = error.steps.flatMap(shownSteps);
+      const isLastPruned = !kept.length && order.status !== "paid";
+      return [...first, ...(isLastPruned ? [{ status: order.status, isPruned: true }] : kept)];
+    }
   }
 
   // The URL of the genesis file, with which proofs are checked. The page's own server is
   // preferred, because browsers download a file only from the same origin.
   get genesisFile() {
     const url = this.config.rpc ?? this.rpc.nodes[0].url;
-    return new URL("/genesis.json", new URL(url, location.href)).href;
+    return new URL(`${url.replace(/\/$/, "")}/genesis.json`, location.href).href;
   }
 
   // A file that proves the order without this shop: see `chandlery verify`.
@@ -348,11 +358,11 @@ export class ChainWorld {
     return concat(fromHex(this.config.shop.address), fromHex(buyer));
   }
 
-  async #sealed(address, signer = this.signer) {
+  async #sealed(address, { signer = this.signer, isProfile = false } = {}) {
     const key = await this.storage.deliveryKey();
     if (!key.length) throw refusal("no_delivery_key");
     const envelope = await seal(address, key, this.#context(signer.address));
-    rememberAddress(envelope, address);
+    rememberAddress(envelope, address, isProfile);
     return envelope;
   }
 }
