@@ -159,12 +159,13 @@ class FilePlan:
         """Write the files. If `join` has created a node.toml in the meantime, its
         addresses and ports override those of the backup.
         """
-        config, addresses = self.directory / CONFIG, {}
+        config, addresses = self.directory / CONFIG, dict[str, object]()
         if CONFIG in self.missing and config.exists():
             for section, table in tomllib.loads(read_text(config)).items():
                 addresses |= {f"{section}.{key}": table[key] for key in table}
-        for name, content in self.missing.items():
-            _write(self.directory / name, content)
+        # The key comes last, so that a node cannot start with only some of its files.
+        for name in sorted(self.missing, key=lambda name: name == KEY_FILE):
+            _write(self.directory / name, self.missing[name])
             folder = self.directory / Path(name).parent
             if (
                 name in (KEY_FILE, *NETWORK_SECRETS)

@@ -145,7 +145,14 @@ class StagedSnapshot:
                 f"later blocks, but lacks block {store.oldest - 1} and a usable state. "
                 f"Restore a snapshot of block {store.oldest - 1} or later. {DISCARD}"
             )
-        return f"the state comes from the snapshot, and has no history before {height}"
+        choice = (
+            f"the state comes from the snapshot, and has no history before {height}"
+        )
+        if config and config.storage.archive and store.oldest == 1:
+            choice += (
+                "; if you empty state/, the node rebuilds all of it from the blocks"
+            )
+        return choice
 
 
 def has_blocks(directory: Path, genesis: Genesis) -> bool:

@@ -3,7 +3,9 @@
 A restore usually follows damage, so the node's data is verified like a snapshot's.
 """
 
+import errno
 import logging
+import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -18,6 +20,7 @@ from chandlery.node.chain.validators import CommitCertificate
 from chandlery.node.config import NodeConfig
 from chandlery.node.consensus import codec
 from chandlery.node.driver.heads import FinalBlock
+from chandlery.node.driver.ports import DiskFull
 from chandlery.node.execution.chunks import CHUNK_LEAVES, START, Exportable, Importer
 from chandlery.node.execution.executor import Executor
 from chandlery.node.execution.select import choose, open_executor, open_importer
@@ -34,6 +37,8 @@ log = logging.getLogger("chandlery")
 MAX_HEIGHT = 2**63 - 1
 MAX_UNREADABLE_HEIGHTS = 20_000
 """The search for intact blocks ends after this many consecutive unreadable heights."""
+FULL_DISK_WORDS = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT), "disk is full")
+"""The executors report a full disk only in the text of their errors."""
 DISCARD = "To give up the node's own blocks instead, add --discard"
 
 
@@ -166,6 +171,7 @@ def intact_state_height(
 ) -> int | None:
     """Return the height of the node's own state if it is at least `lowest`, and if the
     state has the root of that block in `store`. `scratch` names a temporary folder.
+    Raises DiskFull.
     """
     folder, heights = config.directory / "state", []
     for kind in filter(None, (config.executor.kind, config.executor.verify_with)):
@@ -180,9 +186,14 @@ def intact_state_height(
                     return None
                 with closing(open_importer(kind, scratch, genesis)) as importer:
                     _validate_root(executor, importer, header, progress)
-        except (KeyboardInterrupt, SystemExit):
+        except (KeyboardInterrupt, SystemExit, MemoryError):
             raise
         except BaseException as error:  # A corrupt page can even cause a Rust panic.
+            if any(words in str(error) for words in FULL_DISK_WORDS):
+                raise DiskFull(
+                    f"the disk of {folder} is too full to verify the node's own state: "
+                    "free some space, and run the command again"
+                ) from error
             log.warning("the node's own state is not usable: %s", error)
             return None
         finally:

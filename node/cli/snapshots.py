@@ -20,7 +20,6 @@ SIGNING = (
     "No other copy of this node may run.\n"
     "A restored validator does not sign until the others have produced two blocks "
     "without it.\nIf they cannot (fewer than four validators, or several restored), "
-    ""
     "stop all nodes and run\n"
     "`chandlery recover NODE_DIR --above HEIGHT` with the newest block of any node."
 )
@@ -208,10 +207,16 @@ def _restore(arguments: argparse.Namespace) -> dict[str, Any]:
     """Print the changes that the snapshot brings, make them, and return a summary."""
     from chandlery.node.app.node_files import plan_files, unpack_files
     from chandlery.node.app.restore import staged_snapshot
-    from chandlery.node.storage.directory import StateDirectory, check_not_in_use
+    from chandlery.node.storage.directory import (
+        StateDirectory,
+        check_access,
+        check_not_in_use,
+        locked,
+    )
     from chandlery.node.storage.snapshot_file import read_manifest
 
     directory, path, progress = arguments.directory, arguments.file, progress_printer()
+    check_access(directory)  # Data that this user cannot open would seem damaged.
     check_not_in_use(directory)
     files = plan_files(unpack_files(read_manifest(path).files), directory)
     config, genesis = files.config(), files.genesis()
@@ -220,9 +225,11 @@ def _restore(arguments: argparse.Namespace) -> dict[str, Any]:
         staged = stack.enter_context(
             staged_snapshot(path, directory, genesis, config.executor, progress)
         )
-        # Opening a lost directory creates files in it, which a dry run must not do.
-        if not arguments.dry_run or (directory / "VERSION").exists():
+        # Opening a directory creates or migrates files, which a dry run must not do.
+        if not arguments.dry_run:
             opened = stack.enter_context(closing(StateDirectory.open(directory)))
+        elif (directory / "VERSION").exists():
+            stack.enter_context(locked(directory))
         plan = staged.prepare(config, arguments.discard, progress)
         changes = [*plan.changes, *files.changes]
         if not arguments.json:

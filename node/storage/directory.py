@@ -436,6 +436,16 @@ def check_not_in_use(directory: Path) -> None:
         os.close(_lock(directory / "LOCK", os.O_RDONLY))
 
 
+@contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    """Hold a node's lock without migrating its files. Raises StorageFailed or
+    DirectoryInUse.
+    """
+    layout = min(_read_version(directory), VERSION)
+    with closing(StateDirectory.open(directory, layout)):
+        yield
+
+
 def _acquire(path: Path) -> int:
     lock = _lock(path, os.O_RDWR | os.O_CREAT)
     os.ftruncate(lock, 0)

@@ -21,6 +21,7 @@ from chandlery.node.chain.validators import CommitCertificate, MessageCode
 from chandlery.node.cli.main import main
 from chandlery.node.config import load_config
 from chandlery.node.execution.chunks import decode_accounts, encode_accounts
+from chandlery.node.storage import snapshot_file
 from chandlery.node.storage.directory import StateDirectory, is_returning
 from chandlery.node.storage.keystore import node_address
 from chandlery.node.storage.snapshot_file import (
@@ -241,6 +242,26 @@ def test_a_kill_during_a_restore_leaves_the_old_node_or_the_new_one(tmp_path, sn
     assert is_finished
     assert outcomes == [(5, True)] + [(HEIGHT, False)] * renames
     assert run("restore", tmp_path / "0", snapshot) == 0
+
+
+def test_a_snapshot_in_format_1_is_restored(tmp_path, snapshot, monkeypatch):
+    def without_files(kind, content):
+        return frame(kind, content[:3] if kind == snapshot_file.MANIFEST else content)
+
+    frame = snapshot_file._frame
+    with monkeypatch.context() as patch, snapshot.open("rb") as file:
+        patch.setattr(snapshot_file, "MAGIC", b"chandlery snapshot 1\n")
+        patch.setattr(snapshot_file, "_frame", without_files)
+        reader = SnapshotReader(file)
+        write_snapshot(tmp_path / "old", reader.manifest, reader.parts())
+    assert run("restore", new_node(tmp_path / "node"), tmp_path / "old") == 0
+    assert head_and_signing(tmp_path / "node") == (HEIGHT, False)
+
+
+def test_a_dry_run_leaves_an_old_layout_as_it_is(folder, snapshot):
+    (folder / "VERSION").write_text("1\n")
+    assert run("restore", folder, snapshot, "--dry-run") == 0
+    assert (folder / "VERSION").read_text() == "1\n"
 
 
 async def test_blocks_newer_than_the_snapshot_are_kept(folder, tmp_path):
