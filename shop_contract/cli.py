@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from chandlery.common.documents import Unreadable, read_json
 from chandlery.common.endpoints import VARIABLE
+from chandlery.common.node_urls import NODE_HELP, check_genesis, rpc_url
 from chandlery.common.showing import shown_url
 from chandlery.shop_contract import demo, page
 from chandlery.shop_contract.jsonrpc import USAGE, ShopError
@@ -45,15 +46,14 @@ def configure(parser: argparse.ArgumentParser) -> None:
 def _configure_receipt(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rpc",
-        metavar="URL",
-        help="a node's JSON-RPC URL (default: the first node of --network, or "
-        "CHANDLERY_ENDPOINT)",
+        metavar="URL|DIR",
+        help=f"{NODE_HELP} (default: a node of --network, or CHANDLERY_ENDPOINT)",
     )
     parser.add_argument(
         "--network",
         type=Path,
         metavar="DIR",
-        help="the directory of a local network whose first node to use",
+        help="the directory of a local network whose nodes to use",
     )
     parser.add_argument(
         "--shop",
@@ -89,17 +89,16 @@ def _configure_owner(deploy: argparse.ArgumentParser) -> None:
         "--network",
         type=Path,
         metavar="DIR",
-        help="the directory of a local network; the shop is deployed through its "
-        "first node, and its first demo account becomes the owner",
+        help="the directory of a local network; the shop is deployed through one "
+        "of its nodes, and its first demo account becomes the owner",
     )
 
 
 def _configure_deploy(deploy: argparse.ArgumentParser) -> None:
     deploy.add_argument(
         "--rpc",
-        metavar="URL",
-        help="a node's JSON-RPC URL (default: the first node of --network, or "
-        "CHANDLERY_ENDPOINT)",
+        metavar="URL|DIR",
+        help=f"{NODE_HELP} (default: a node of --network, or CHANDLERY_ENDPOINT)",
     )
     _configure_owner(deploy)
     deploy.add_argument(
@@ -205,6 +204,9 @@ def run_deploy(arguments: argparse.Namespace) -> int:
 
     owner = _owner(arguments)
     arguments.network = _network(arguments)
+    endpoint = _endpoint(arguments)
+    if arguments.network is not None and (genesis := _genesis_of(arguments.network)):
+        check_genesis(endpoint, genesis, arguments.network)
     opening = Opening(
         catalogue=_catalogue(arguments),
         moulders=_addresses(arguments.moulder) or (owner.address,),
@@ -212,9 +214,7 @@ def run_deploy(arguments: argparse.Namespace) -> int:
         delivery_key=_delivery_key(arguments),
     )
     report = _silent if arguments.json else _progress
-    rpc = JsonRpc(
-        _endpoint(arguments), patience_s=PATIENCE_S, calls_per_s=arguments.calls_per_s
-    )
+    rpc = JsonRpc(endpoint, patience_s=PATIENCE_S, calls_per_s=arguments.calls_per_s)
     deployment = deploy_shop(
         rpc, owner, opening, report, pending_max=arguments.pending_max
     )
@@ -303,24 +303,33 @@ def _network(arguments: argparse.Namespace) -> Path | None:
         named: Path | None = arguments.network
         return named
     folder: Path = arguments.demo_key.parent
-    try:
-        chain = read_json(folder / "descriptor.json")["chain"]["genesis_hash"]
-    except (Unreadable, LookupError, TypeError):
+    if (chain := _genesis_of(folder)) is None:
         return None
     endpoint = arguments.rpc or os.environ.get(VARIABLE)
     if endpoint is None:
         return folder
-    first = JsonRpc(endpoint).call("eth_getBlockByNumber", "0x0", False)
+    first = JsonRpc(rpc_url(endpoint)).call("eth_getBlockByNumber", "0x0", False)
     return folder if first["hash"] == chain else None
+
+
+def _genesis_of(network: Path) -> str | None:
+    """Return the genesis hash in a network's descriptor.json, if it has one."""
+    try:
+        return str(read_json(network / "descriptor.json")["chain"]["genesis_hash"])
+    except (Unreadable, LookupError, TypeError):
+        return None
 
 
 def _endpoint(arguments: argparse.Namespace) -> str:
     if arguments.rpc is not None:
-        return str(arguments.rpc)
+        return rpc_url(arguments.rpc)
     if arguments.network is None:
         if VARIABLE in os.environ:
-            return os.environ[VARIABLE]
+            return rpc_url(os.environ[VARIABLE])
         raise ShopError(f"give a node's URL with --rpc URL or {VARIABLE}", USAGE)
+    if (arguments.network / "genesis.json").exists():
+        return rpc_url(str(arguments.network))
+    # A directory of manifests has a descriptor, but no nodes.
     path = arguments.network / "descriptor.json"
     try:
         endpoint = read_json(path)["endpoints"][0]["url"]

@@ -19,6 +19,7 @@ from urllib.parse import urlsplit
 
 from chandlery.common.documents import Unreadable
 from chandlery.common.endpoints import endpoint_url, open_url, post
+from chandlery.common.node_urls import NODE_HELP
 from chandlery.common.pages import InlinedPage
 from chandlery.common.showing import shown_url
 from chandlery.shop_contract.jsonrpc import (
@@ -137,15 +138,14 @@ def configure(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--rpc",
-        metavar="URL",
-        help="a node's JSON-RPC URL (default: the first node of --network, or "
-        "CHANDLERY_ENDPOINT)",
+        metavar="URL|DIR",
+        help=f"{NODE_HELP} (default: a node of --network, or CHANDLERY_ENDPOINT)",
     )
     parser.add_argument(
         "--network",
         type=Path,
         metavar="DIR",
-        help="the directory of a local network whose first node to use",
+        help="the directory of a local network whose nodes to use",
     )
     parser.add_argument(
         "--shop",
