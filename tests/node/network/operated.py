@@ -43,14 +43,16 @@ CONSENSUS = ConsensusConfig(
 PRELOADED = [
     *("pytest", __name__, "chandlery.node.app.main", "chandlery.node.cli.node"),
     *("chandlery.node.execution.native", "chandlery.shop_contract.page"),
+    *("chandlery.node.rpc.server", "chandlery.node.rpc.pages", "aiohttp.web"),
+    *("chandlery.node.gateway.gateway", "chandlery.node.app.admin"),
 ]
 
 
 def shorten_history(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let nodes keep 48 blocks instead of 512, and snapshots 17 instead of 257. Pruning
+    """Let nodes keep 32 blocks instead of 512, and snapshots 17 instead of 257. Pruning
     then needs a tenth of the blocks. Only BLOCKHASH needs the real limits.
     """
-    monkeypatch.setattr(config, "MIN_KEPT_BLOCKS", 48)
+    monkeypatch.setattr(config, "MIN_KEPT_BLOCKS", 32)
     for module in (chain_verifier, restore, snapshot):
         monkeypatch.setattr(module, "ANCESTORS", 17)
 
@@ -190,10 +192,12 @@ class Node(Server):
 class Network:
     """The nodes in `folder`/net. `close` kills them."""
 
-    def __init__(self, folder: Path, validators: int) -> None:
+    def __init__(
+        self, folder: Path, validators: int, consensus: ConsensusConfig = CONSENSUS
+    ) -> None:
         self.directory, self.snapshot = folder / "net", folder / "shared.snapshot"
         plan = NetworkPlan(
-            validators, rpc_port=0, p2p_port=0, accounts=2, consensus=CONSENSUS
+            validators, rpc_port=0, p2p_port=0, accounts=2, consensus=consensus
         )
         self.nodes = [Node(p.directory) for p in create_network(self.directory, plan)]
 
@@ -218,9 +222,12 @@ class Network:
     def follow(self, lost: str, nodes: Sequence[Node], **values: object) -> None:
         """Run one row of the guide's table. `values` replace its placeholders."""
         values = {"NETWORK": self.directory, "FILE": self.snapshot, **values}
-        for command in procedures()[lost]:
+        for documented in procedures()[lost]:
+            command = documented
             if "HEIGHT" in command:
                 values["HEIGHT"] = read_manifest(self.snapshot).height
+            if command.startswith("join"):  # The default port may be another test's.
+                command += f" --rpc-port {free_ports(1)[0]}"
             for node in nodes if "NODE" in command else nodes[:1]:
                 values |= {"NODE": node.directory, "BACKUP": node.backup}
                 must(*(values.get(word, word) for word in command.split()))

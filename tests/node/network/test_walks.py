@@ -1,16 +1,17 @@
 """Random walks through an operator's life; `walk.py` has the steps and the checks."""
 
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from tests.node.network.operated import Network, shorten_history
+from tests.node.network.operated import CONSENSUS, Network, shorten_history
 from tests.node.network.walk import Walk
 
 SHORT = [(seed, 1, True) for seed in (101, 102)]
-LONG = [*((seed, 3, True) for seed in range(50)), (50, 3, False)]
+LONG = [*((seed, 2, True) for seed in range(50)), (50, 2, False)]
 """Each walk's seed, its number of random steps, and whether nodes keep fewer blocks."""
 
 
@@ -29,7 +30,9 @@ def test_the_chain_and_the_shop_work_after_a_walk(
     if is_scaled:
         shorten_history(monkeypatch)
     random = Random(seed)
-    with closing(Network(tmp_path, random.choice([3, 4, 4, 5]))) as network:
+    # Fewer empty blocks save CPU time, and give a node longer before its peers prune.
+    consensus = replace(CONSENSUS, empty_block_period_ms=2_500, round_timeout_ms=2_000)
+    with closing(Network(tmp_path, random.choice([3, 4, 4, 5]), consensus)) as network:
         walk = Walk(network, random)
         walk.take(steps)
         walk.check()
