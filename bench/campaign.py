@@ -164,8 +164,11 @@ def fault_cells(
             roles = set(roles_of([components_of(spec)]))
             is_hit = any(f.site or f.inject or roles & set(f.roles) for f in faults)
             if is_hit and _spec_for(spec, faults) is not None:
-                cells.append(Cell(spec.name, load, 1, True, cell_seed))
-    return cells
+                cells += [
+                    Cell(spec.name, load, turn + 1, True, cell_seed + turn)
+                    for turn in range(max(fault.repeats for fault in faults))
+                ]
+    return sorted(cells, key=lambda cell: cell.repetition)
 
 
 def _spec_for(spec: TargetSpec, faults: Sequence[Fault]) -> TargetSpec | None:

@@ -310,7 +310,7 @@ def configure_spof(parser: argparse.ArgumentParser) -> None:
         action="append",
         metavar="KIND",
         help=f"one of {', '.join(kinds_for(Scope.COMPONENT))} "
-        "(repeatable; default: kill, pause and partition)",
+        "(repeatable; default: machine-loss, pause and partition)",
     )
     parser.add_argument(
         "--component",

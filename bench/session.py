@@ -41,6 +41,7 @@ from chandlery.bench.clients.control import Control, ControlError, primary_locat
 from chandlery.bench.clients.factory import CustomersAbroad, make_adapter
 from chandlery.bench.clients.interface import Adapter, Operation, Progress
 from chandlery.bench.errors import BenchError
+from chandlery.bench.fault_kinds import MACHINE_LOSS
 from chandlery.bench.faults.cgroups import no_cgroups
 from chandlery.bench.faults.injector import FaultInjector
 from chandlery.bench.load.generator import Clock, Generator, PreciseTimer, new_loop
@@ -232,10 +233,20 @@ class Session:
             if at.step.operation == "place_order"
         ]
         long_ns = self.clock.now_ns() - LONG_S * NS_PER_S
+        asked_ns = [one["at_ns"] for one in self.happened if one["event"] == "asked"]
         now: dict[str, Any] = {
             "began_at": self.clock.wall_s,
             "waiting": sum(ns < long_ns for _, ns in waiting),
-            "buying_since_ns": buying[0][1] if buying else None,
+            "buying_since_ns": next((ns for at, ns in waiting if _is_buyer(at)), None),
+            "fault_s": max(asked_ns) / NS_PER_S if asked_ns else None,
+            "limit_s": self.scenario.objective.order_latency_ms / 1000,
+            "steps": {kind.name: kind.steps for kind in self.scenario.sessions},
+            "lost_machines": [
+                name
+                for kind, names in self.running.equipment.active
+                if kind == MACHINE_LOSS
+                for name in names
+            ],
         }
         if (places := self.running.equipment.places) is not None:
             now |= {"buying": buying, "faults": places.faults}
@@ -266,6 +277,12 @@ class Session:
                     raise
                 await asyncio.sleep(AUDIT_PAUSE_S)
         raise AssertionError("the loop returns or raises")
+
+
+def _is_buyer(operation: Operation) -> bool:
+    """Return whether an operation is an order, or comes before one in its session."""
+    steps = operation.session.steps[operation.position :]
+    return any(step.operation == "place_order" for step in steps)
 
 
 async def _abroad(auditor: Adapter, running: Running, scenario: Scenario) -> Adapter:

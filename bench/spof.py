@@ -38,6 +38,7 @@ from chandlery.bench.analysis.spof import (
 from chandlery.bench.analysis.spof import lines as table_of
 from chandlery.bench.cli import Terminal
 from chandlery.bench.errors import BenchError, Exit, nearest, within
+from chandlery.bench.fault_kinds import MACHINE_LOSS
 from chandlery.bench.faults.injector import KINDS, NotRun
 from chandlery.bench.results.descriptor import PRIMARY
 from chandlery.bench.results.folder import Act, Record, folder_for
@@ -65,9 +66,9 @@ if TYPE_CHECKING:
 QUIET_S = 4.0  # Seconds of load before the first fault, used to measure normal latency.
 STAGE_S_MAX = 1500.0
 HOLD_S_MIN, HOLD_S_LONGEST = 5.0, 600.0
-FAULTS = ("kill", "pause", "partition")
+FAULTS = (MACHINE_LOSS, "pause", "partition")
 # Faults for a whole site: all its machines fail, or it is partitioned from the rest.
-FAULTS_OF_SITES = ("kill", "partition")
+FAULTS_OF_SITES = (MACHINE_LOSS, "partition")
 
 
 def run(arguments: argparse.Namespace) -> int:

@@ -32,6 +32,7 @@ from chandlery.bench.document import (
 from chandlery.bench.report.answer import plain_name
 from chandlery.bench.report.headline import (
     FAULT_NAMES,
+    fault_conditions,
     median_cell,
     offered_per_s,
     outage_cell,
@@ -191,7 +192,10 @@ def _conditions(run: RunResult) -> str:
         "orders/s, with confidence intervals in brackets."
         if trials
         else "",
-        "Outages are measured in separate trials, and lost orders over all trials.",
+        f"Outages are the total time outside the SLO ({fault_conditions(first)})."
+        if (first := experiments_of(run)[:1])
+        else "",
+        "Lost orders are counted over all trials.",
         f"The run used {release} on {machine_of(run.manifest)}.",
     )
     return " ".join(filter(None, sentences))

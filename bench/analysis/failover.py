@@ -1,16 +1,15 @@
 """Computes the outage that each fault caused, and matches faults across targets.
 
-The outage (recovery time, RTO) is the longest period in which buyers were blocked. A
-buyer is blocked if the order fails or misses the latency SLO; see the `faults` module.
-An outage normally lasts from the injection of the fault until the last blocked buyer is
-done. A stall shorter than the latency SLO is not an outage, and is reported as the
-latency of the slowest order instead.
+The outage (recovery time, RTO) is the total time outside the SLO, as the `outage`
+module defines it. This module also decides whether the target recovered at all.
 """
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from chandlery.bench.analysis.faults import RECOVERED_S, CustomerImpact, FaultTimeline
+from chandlery.bench.analysis.faults import CustomerImpact, FaultTimeline, disruptions
+from chandlery.bench.analysis.outage import RECOVERED_S, Period
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import DETECTION, PLACE, PRIMARY, STANDBY
@@ -39,11 +38,38 @@ class Outage:
     impact: CustomerImpact
     observed_s: float
     seconds: float | None
-    """The outage's length in seconds, or None if the target did not recover within
+    """The total time outside the SLO, or None if the target did not recover within
     `observed_s`.
     """
     start_s: float
     """Seconds from the injection to the start of the outage."""
+
+    @property
+    def periods_s(self) -> Sequence[Period]:
+        """The periods outside the SLO, in seconds since the injection. Results of
+        earlier releases kept only the longest one.
+        """
+        at_s = self.impact.at_s
+        periods = [(a - at_s, b - at_s) for a, b in _periods_of(self.impact)]
+        if self.seconds is None:
+            earlier = [period for period in periods if period[1] <= self.start_s]
+            return [*earlier, (self.start_s, self.observed_s)]
+        return periods
+
+    @property
+    def last_affected_s(self) -> float | None:
+        """Seconds from the injection until the last affected buyer was done, or None if
+        the target did not recover.
+        """
+        if self.seconds is None:
+            return None
+        return (self.impact.blocked_to_s or self.impact.at_s) - self.impact.at_s
+
+    @property
+    def longest_stall_s(self) -> float | None:
+        """The longest time without a completed order, or None if it was not stored."""
+        stall_s = self.impact.longest_stall_s
+        return None if stall_s is None else min(stall_s, self.observed_s)
 
     @property
     def is_only_slow(self) -> bool:
@@ -67,6 +93,12 @@ class Outage:
         return next((t for t in timers.split(", ") if t.startswith(names)), None)
 
 
+def _periods_of(impact: CustomerImpact) -> Sequence[Period]:
+    if impact.periods_s is not None:
+        return impact.periods_s
+    return [impact.disruption_s or (impact.at_s, impact.blocked_to_s or impact.at_s)]
+
+
 def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
     """Return the outage of each fault that was injected in a trial."""
     injected = [(fault, fault.impact) for fault in trial.faults if fault.impact]
@@ -74,8 +106,8 @@ def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
     for fault, impact in injected:
         later = [other.at_s for _, other in injected if other.at_s > impact.at_s]
         end_s = min(later, default=trial.load_s)
-        until_s = impact.blocked_to_s or impact.at_s
-        from_s, to_s = impact.disruption_s or (impact.at_s, until_s)
+        periods = _periods_of(impact)
+        from_s, to_s = disruptions(impact.at_s, periods)[-1]
         # Ignore a short disruption at the very end of the observation period. Such a
         # disruption does not show that the target failed to recover.
         is_lasting = from_s == impact.at_s or end_s - from_s >= RECOVERED_S
@@ -83,7 +115,9 @@ def outages_of(target: TargetResult, trial: TrialResult) -> list[Outage]:
         # waiting. Therefore also check whether the last orders failed.
         still_fails = not later and fault.sells_again is False and impact.left > 0
         is_down = still_fails or (impact.blocked > 0 and to_s >= end_s and is_lasting)
-        seconds = None if is_down else max(0.0, to_s - from_s)
+        seconds = None if is_down else impact.blocked_s
+        if periods and not is_down:
+            from_s = periods[0][0]
         times = end_s - impact.at_s, seconds, from_s - impact.at_s
         found.append(Outage(target, trial, fault, impact, *times))
     return found
@@ -107,7 +141,12 @@ class Experiment:
         """Return the target's longest outage in a valid trial."""
         return max(
             (one for one in self.outages.get(target, ()) if one.trial.is_valid),
-            key=lambda one: (one.seconds is None, one.seconds, one.impact.blocked),
+            key=lambda one: (
+                one.seconds is None,
+                one.seconds,
+                one.impact.blocked,
+                one.longest_stall_s or 0.0,
+            ),
             default=None,
         )
 

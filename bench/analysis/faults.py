@@ -21,6 +21,15 @@ from heapq import nlargest
 from statistics import median
 from typing import Any
 
+from chandlery.bench.analysis.outage import ORDER as ORDER
+from chandlery.bench.analysis.outage import RECOVERED_S as RECOVERED_S
+from chandlery.bench.analysis.outage import (
+    OutageFigures,
+    Period,
+    Wait,
+    buyer_wait,
+    measure_outage,
+)
 from chandlery.bench.analysis.statistics import (
     Recovery,
     Sample,
@@ -33,11 +42,6 @@ from chandlery.bench.analysis.statistics import (
 from chandlery.bench.results.folder import NS_PER_MS, NS_PER_S, RawTrial, Record
 from chandlery.bench.workload.scenario import Objective, Scenario
 
-ORDER = "place_order"
-RECOVERED_S = 5.0
-"""A disruption is over once no buyer has failed or missed the SLO for this many
-seconds.
-"""
 # A target counts as selling again if any of this many most recent order requests
 # succeeded.
 LAST_REQUESTS = 10
@@ -48,8 +52,8 @@ class CustomerImpact:
     """The effect of one fault on buyers, until the next fault or the end of the load.
 
     A buyer is blocked if the purchase fails or misses the SLO. `at_s` is the injection
-    time, in seconds since the start of the load. `blocked_s` is the total time in which
-    at least one buyer was blocked. `blocked_to_s` is when the last blocked buyer was
+    time, in seconds since the start of the load. `blocked_s` is the total time outside
+    the SLO, as `outage` defines it. `blocked_to_s` is when the last blocked buyer was
     done. Latencies run from an order's scheduled start to its acknowledgement, or to
     the moment when the buyer gave up. An optional field is None if there is no buyer to
     compute it from.
@@ -66,6 +70,12 @@ class CustomerImpact:
     patience_of_who_left_ms: float | None
     disruption_s: tuple[float, float] | None = None
     """Start and end of the longest disruption; None in results of earlier releases."""
+    periods_s: tuple[Period, ...] | None = None
+    """The periods outside the SLO; None in results of earlier releases."""
+    longest_stall_s: float | None = None
+    """The longest time in which buyers waited and no order was completed; None in
+    results of earlier releases.
+    """
 
     @property
     def bought(self) -> int:
@@ -100,9 +110,27 @@ def customer_impacts(
             decided_ns = min(buyer.ended_ns, buyer.began_ns + limit_ns)
             death = bisect_right(deaths_ns, decided_ns) - 1
             hit[max(0, death)].append(buyer)
+    outages = _outages(records, scenario, [ns / NS_PER_S for ns in deaths_ns])
     return [
-        _impact(at_ns, buyers, scenario.objective)
-        for at_ns, buyers in zip(deaths_ns, hit, strict=True)
+        _impact(at_ns, buyers, outage, scenario.objective)
+        for at_ns, buyers, outage in zip(deaths_ns, hit, outages, strict=True)
+    ]
+
+
+def _outages(
+    records: Sequence[Record], scenario: Scenario, faults_s: Sequence[float]
+) -> list[OutageFigures]:
+    """Return the outage of each fault. `faults_s` holds their sorted times."""
+    limit_s = scenario.objective.order_latency_ms / 1000
+    steps = {kind.name: kind.steps for kind in scenario.sessions}
+    waits: list[list[Wait]] = [[] for _ in faults_s]
+    for record in records if faults_s else ():
+        if (wait := buyer_wait(record, steps, limit_s)) is not None:
+            decided_s = min(wait.end_s, wait.start_s + limit_s)
+            waits[max(0, bisect_right(faults_s, decided_s) - 1)].append(wait)
+    return [
+        measure_outage(own, fault_s, limit_s)
+        for fault_s, own in zip(faults_s, waits, strict=True)
     ]
 
 
@@ -138,7 +166,7 @@ def _comes_before_order(record: Record, scenario: Scenario, buying: set[str]) ->
 
 
 def _impact(
-    at_ns: int, buyers: Sequence[_Buyer], objective: Objective
+    at_ns: int, buyers: Sequence[_Buyer], outage: OutageFigures, objective: Objective
 ) -> CustomerImpact:
     blocked = [
         buyer
@@ -152,43 +180,31 @@ def _impact(
         buyers=len(buyers),
         blocked=len(blocked),
         left=len(left_ns),
-        blocked_s=_covered_ns(at_ns, blocked) / NS_PER_S,
-        blocked_to_s=max((b.ended_ns / NS_PER_S for b in blocked), default=None),
+        blocked_s=outage.outside_slo_s,
+        blocked_to_s=outage.periods_s[-1][1] if outage.periods_s else None,
         median_wait_ms=median(bought_ns) / NS_PER_MS if bought_ns else None,
         longest_wait_ms=max(bought_ns) / NS_PER_MS if bought_ns else None,
         patience_of_who_left_ms=median(left_ns) / NS_PER_MS if left_ns else None,
-        disruption_s=_longest_disruption(at_ns, blocked),
+        disruption_s=max(
+            disruptions(at_ns / NS_PER_S, outage.periods_s),
+            key=lambda period: period[1] - period[0],
+        ),
+        periods_s=outage.periods_s,
+        longest_stall_s=outage.longest_stall_s,
     )
 
 
-def _longest_disruption(at_ns: int, blocked: Sequence[_Buyer]) -> tuple[float, float]:
-    """Return the start and end, in seconds, of the longest period in which orders
-    failed or were too slow.
-
-    The first period starts at the fault. A gap of RECOVERED_S seconds without such
-    orders ends a period. One slow order long after the recovery therefore does not
-    extend the outage.
+def disruptions(fault_s: float, periods_s: Sequence[Period]) -> list[Period]:
+    """Join the periods outside the SLO that are less than RECOVERED_S seconds apart.
+    The first disruption starts at the fault, and may be empty.
     """
-    spans = [(at_ns, at_ns)]
-    for buyer in sorted(blocked, key=lambda buyer: buyer.began_ns):
-        start_ns, end_ns = spans[-1]
-        if buyer.began_ns - end_ns < RECOVERED_S * NS_PER_S:
-            spans[-1] = start_ns, max(end_ns, buyer.ended_ns)
+    joined = [(fault_s, fault_s)]
+    for start_s, end_s in periods_s:
+        if start_s - joined[-1][1] < RECOVERED_S:
+            joined[-1] = joined[-1][0], end_s
         else:
-            spans.append((buyer.began_ns, buyer.ended_ns))
-    start_ns, end_ns = max(spans, key=lambda span: span[1] - span[0])
-    return start_ns / NS_PER_S, end_ns / NS_PER_S
-
-
-def _covered_ns(from_ns: int, waits: Sequence[_Buyer]) -> int:
-    """Return the total nanoseconds after `from_ns` in which any buyer waited."""
-    covered_ns, reached_ns = 0, from_ns
-    for wait in sorted(waits, key=lambda wait: wait.began_ns):
-        begun_ns = max(wait.began_ns, reached_ns)
-        if wait.ended_ns > begun_ns:
-            covered_ns += wait.ended_ns - begun_ns
-            reached_ns = wait.ended_ns
-    return covered_ns
+            joined.append((start_s, end_s))
+    return joined
 
 
 @dataclass(frozen=True, slots=True)

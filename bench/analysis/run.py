@@ -73,6 +73,7 @@ from chandlery.bench.workload.scenario import (
     KneeSearch,
     Objective,
     Scenario,
+    faults_for,
     loads_of,
     own_scenario,
     parse_scenario,
@@ -463,6 +464,12 @@ class RunResult:
             len(target.at(load.name)) >= (load.trials or wanted)
             for target in self.targets
             for load in loads_of(self.scenario)
+        ) and all(
+            len(target.at(name)) >= fault.repeats
+            for target in self.targets
+            for name in {trial.load_name for trial in target.trials}
+            for fault in faults_for(self.scenario, target.name, name)
+            if fault.repeats > 1
         )
 
     @property

@@ -6,7 +6,7 @@ operation gets one verdict for the duration of the fault:
 - works: at least 99 % of its requests succeeded, and their p99 latency stayed within
   twice the normal p99 or below NOTICEABLE_MS.
 - degraded: it did worse, but requests succeeded again before the fault ended, as after
-  a failover. `outage_s` is how long the operation was unavailable.
+  a failover. `outage_s` is the operation's total time outside the SLO.
 - stops: no request succeeded in the last third of the fault, and requests have failed
   since the last success.
 - loses data: an acknowledged order was missing or altered afterwards.
@@ -20,11 +20,11 @@ target, so that anybody can evaluate them again.
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
-from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+from chandlery.bench.analysis.outage import ORDER, measure_outage, wait_of
 from chandlery.bench.analysis.statistics import (
     GOOD_SHARE,
     SLOWDOWN_MAX,
@@ -54,6 +54,8 @@ from chandlery.bench.results.folder import (
 NOTICEABLE_MS = 250.0
 # Minimum number of failed requests for the verdict "stops"; one failure is not proof.
 FAILED_REQUESTS_MIN = 2
+SLO_MS = 3000.0
+"""The latency limit of `steady.toml`, the load of `spof` and the lab."""
 NS = 1_000_000_000
 
 
@@ -69,13 +71,18 @@ class Impact(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OperationVerdict:
-    """The verdict on one operation during a fault. `asked` and `ok` count requests."""
+    """The verdict on one operation during a fault. `asked` and `ok` count requests.
+    The times are those of `measure_outage`, up to the end of the fault.
+    """
 
     word: Impact
     asked: int
     ok: int
     p99_ms: float | None
     outage_s: float
+    last_affected_s: float | None = None
+    longest_stall_s: float | None = None
+    """None in results of earlier releases, whose `outage_s` is the longest stall."""
 
     def as_json(self) -> dict[str, Any]:
         """Return the verdict as JSON data."""
@@ -106,8 +113,10 @@ def operation_verdict(
     served.sort(key=lambda request: request[1])
     latencies = [int((e - s) * NS) for s, e in served]
     p99_ms = rank_quantile_ms(latencies, 0.99)
-    failed_s = [s for s, e, ok in requests if not (ok and e < span.ended_s)]
-    outage_s = _longest_gap([e for _, e in served], failed_s, span)
+    own = (r for r in records if r.operation == operation and not r.is_cut_short)
+    outage = measure_outage(
+        map(wait_of, own), span.begun_s, SLO_MS / 1000, span.ended_s
+    )
     # Ignore requests sent in the fault's last `limit_ms` milliseconds. Even a working
     # target might answer those requests only after the fault has ended.
     limit_ms = max(NOTICEABLE_MS, SLOWDOWN_MAX * (usual_p99_ms or 0.0))
@@ -121,7 +130,9 @@ def operation_verdict(
         len(requests),
         len(served),
         p99_ms,
-        outage_s,
+        outage.outside_slo_s,
+        outage.last_affected_s,
+        outage.longest_stall_s,
     )
 
 
@@ -147,23 +158,6 @@ def _word(
     if sum(ok for _, ok in judged) >= GOOD_SHARE * len(judged) and is_quick:
         return Impact.WORKS
     return Impact.DEGRADED
-
-
-def _longest_gap(
-    served_s: Sequence[float], failed_s: Sequence[float], span: Span
-) -> float:
-    """Return the longest outage in seconds.
-
-    An outage is a gap between two successful requests that contains at least one failed
-    request.
-    """
-    moments = [span.begun_s, *sorted(served_s), span.ended_s]
-    gaps = [
-        after - before
-        for before, after in pairwise(moments)
-        if any(before <= at_s <= after for at_s in failed_s)
-    ]
-    return max(gaps, default=0.0)
 
 
 def well_again_s(records: Sequence[Record], span: Span, watched_to_s: float) -> float:
@@ -395,15 +389,17 @@ TONES = {
     Impact.NOT_ASKED: "note",
 }
 MEANING = (
-    "One component at a time is killed (it stays dead), paused (it holds its "
-    "connections and does nothing) or partitioned (its packets are lost) under a thin "
-    "load, until everything works again or for the time given. Works: at least 99 % "
+    "One component at a time fails under a light load: its machine is lost (it is "
+    "silent), or it is killed (it refuses connections), paused or partitioned. This "
+    "lasts until everything works again or for the time given. Works: at least 99 % "
     "of the requests succeed, no slower than twice the usual p99 or than 250 ms. "
-    "Degraded: less, but served again before the fault ended; the time is the longest "
-    "without a served request. Stops: never served in the last third of the fault, "
+    "Degraded: less, but served again before the fault ended; the time is the total in "
+    f"which requests failed or took over {SLO_MS / 1000:g} s. In a stall, requests "
+    "wait and none succeeds. Stops: never served in the last third of the fault, "
     "and asked for in vain. "
     "Loses data: an acknowledged order is not there afterwards."
 )
+ORDERS = ("last affected buyer", "longest stall")
 PAGE = ("no buying", "no looking", "pages lost", "orders twice")
 """Column headings for the browser results. The first two headings must be in the same
 order as the actions in KINDS.
@@ -437,7 +433,7 @@ def _blocks(matrix: Matrix) -> list[Block]:
         return [Text(f"not measured: {matrix.missing}")]
     names = [operation.replace("_", " ") for operation in matrix.operations]
     page = PAGE if matrix.page_usual_s else ()
-    header = ["component", "fault", "by", "held", *names, "well again", *page]
+    header = ["component", "fault", "by", "held", *names, "well again", *ORDERS, *page]
     rows = [
         [
             *(_who(cell), cell.fault, cell.method or "not run"),
@@ -446,11 +442,19 @@ def _blocks(matrix: Matrix) -> list[Block]:
             TableCell(
                 _again(cell), 1e9 if cell.well_again_s is None else cell.well_again_s
             ),
+            *_of_orders(cell),
             *_page(cell, len(page)),
         ]
         for cell in matrix.cells
     ]
     return [Table(header, rows), Bullets(_findings(matrix))]
+
+
+def _of_orders(cell: Cell) -> list[str]:
+    """Return the table cells for the columns in ORDERS."""
+    verdict = cell.operations.get(ORDER)
+    times_s = (verdict.last_affected_s, verdict.longest_stall_s) if verdict else ()
+    return [seconds(round(s, 1)) for s in times_s if s is not None] or ["-", "-"]
 
 
 def _page(cell: Cell, columns: int) -> list[str]:
@@ -485,8 +489,14 @@ def _told(cell: Cell, operation: str) -> TableCell | str:
     verdict = cell.operations.get(operation)
     if verdict is None:
         return "-"
-    shown = verdict.word is Impact.DEGRADED and verdict.outage_s >= 0.1
-    outage = f" ({verdict.outage_s:.1f} s)" if shown else ""
+    total_s, stall_s = verdict.outage_s, verdict.longest_stall_s
+    if stall_s is None:
+        total_s, stall_s = 0.0, total_s
+    outage = ""
+    if verdict.word is Impact.DEGRADED and max(total_s, stall_s) >= 0.1:
+        outage = (
+            f" ({total_s:.1f} s)" if total_s >= 0.1 else f" (stall {stall_s:.1f} s)"
+        )
     return TableCell(f"{verdict.word.value}{outage}", None, TONES[verdict.word])
 
 

@@ -52,7 +52,17 @@ EVENTS_SETTING = "CHANDLERY_LOG_EVENTS"
 LOAD_S_MAX = 300.0
 QUIET_S = 4.0
 BEFORE_S = 20.0
-HEADER = ["act", "operation", "did", "served", "of", "p99", "usual p99", "longest gap"]
+HEADER = [
+    "act",
+    "operation",
+    "did",
+    "served",
+    "of",
+    "p99",
+    "usual p99",
+    "outage",
+    "stall",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,6 +225,7 @@ def table_of(found: Findings) -> list[str]:
                     milliseconds(verdict.p99_ms),
                     milliseconds(found.usual_p99_ms[name]),
                     seconds(round(verdict.outage_s, 1)),
+                    seconds(round(verdict.longest_stall_s or 0.0, 1)),
                 ]
             )
     return table_lines(rows)
@@ -243,14 +254,14 @@ def _act_sentence(act: Cell) -> str:
     for name, verdict in act.operations.items():
         by_word.setdefault(verdict.word, []).append(name.replace("_", " "))
     did = "; ".join(f"{word.value}: {', '.join(by_word[word])}" for word in by_word)
-    longest = max(verdict.outage_s for verdict in act.operations.values())
+    longest = max(one.longest_stall_s or 0.0 for one in act.operations.values())
     again = "not well again while it was watched"
     if act.well_again_s is not None:
         again = f"well again {seconds(round(act.well_again_s, 1))} after its end"
     return (
         f"{act.fault} of {act.component} for "
         f"{seconds(round(act.ended_s - act.begun_s, 1))} (by {act.method}): "
-        f"{did}. Longest time in which an operation was asked for and not served: "
+        f"{did}. Longest stall, in which an operation was requested and not served: "
         f"{seconds(round(longest, 1))}; {again}."
     )
 

@@ -4,6 +4,7 @@
     shoppers.read()
     shoppers.counts()  # {"came": 120, "served": 118, "waiting": 2, "left": 0}
     shoppers.told(broken_s=61.0)  # "Nobody could buy for 20 s, and 85 gave up."
+    shoppers.outage(broken_s=61.0)  # the figures that a report would show
     shoppers.drawn(broken_s=61.0)  # the same counts, for the diagram
 
 The data come from the trial's sample file, which grows during the trial. A failed
@@ -11,24 +12,30 @@ request is ignored if the load generator sent it late, because the shop may not 
 blame. Times are in seconds since the load started.
 """
 
+import math
 import time
 from collections import Counter
-from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from itertools import accumulate, takewhile
+from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
 from statistics import median
 from typing import Any
 
-import orjson
-
+from chandlery.bench.analysis.outage import (
+    OutageFigures,
+    Wait,
+    buyer_wait,
+    measure_outage,
+    wait_of,
+)
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import (
     HISTORY,
-    INTERRUPTED,
     NOW,
     NS_PER_S,
+    Record,
+    decode_record,
     read_json,
 )
 
@@ -39,8 +46,8 @@ BUY = "place_order"
 ON_TIME_S, LATE_S = 0.01, 0.25
 # Customers are assumed not to notice a wait of fewer seconds than this.
 NOTICED_S = 1.0
-# Minimum seconds without a successful order to count as an outage. A shorter gap may be
-# just one customer switching to another server.
+# Minimum seconds without a successful order for the page to call the shop closed. A
+# shorter stall may be just one customer switching to another server.
 OUTAGE_S = 3.0
 # Seconds after which an injected fault is assumed to have taken effect. Only orders
 # sent after this delay can show that the shop works despite the fault.
@@ -75,12 +82,31 @@ class Shoppers:
         self._waiting = self._came = 0
         self._buying_since_ns: int | None = None
         self._answers: list[Answer] = []
+        self._waits: list[Wait] = []
+        # The load generator publishes the SLO's limit and the steps of each session.
+        self._limit_s = NOTICED_S
+        self._steps: dict[str, list[str]] = {}
+        self.fault_s: float | None = None
+        """The time of the scenario's latest fault."""
+        self.lost_machines = frozenset[str]()
+        """The components whose machines the scenario has currently taken away."""
         self.left = self.sold = 0
         self.sold_in = Counter[int]()
         self.left_in = Counter[int]()
 
     def read(self) -> None:
         """Read the samples that were written since the last call."""
+        now = dict[str, Any]()
+        # The file exists only while the load generator is running.
+        with suppress(BenchError):
+            now = read_json(self._folder / NOW)
+        self._began_at = now.get("began_at")
+        self._waiting = now.get("waiting", 0)
+        self._buying_since_ns = now.get("buying_since_ns")
+        self._limit_s = now.get("limit_s", self._limit_s)
+        self._steps = now.get("steps", self._steps)
+        self.fault_s = now.get("fault_s", self.fault_s)
+        self.lost_machines = frozenset(now.get("lost_machines", ()))
         path = self._folder / HISTORY
         if path.exists():
             with path.open("rb") as file:
@@ -89,33 +115,28 @@ class Shoppers:
             whole = data[: data.rfind(b"\n") + 1]
             self._offset += len(whole)
             for line in whole.splitlines():
-                self._take(orjson.loads(line))
-        now = dict[str, Any]()
-        # The file exists only while the load generator is running.
-        with suppress(BenchError):
-            now = read_json(self._folder / NOW)
-        self._began_at = now.get("began_at")
-        self._waiting = now.get("waiting", 0)
-        self._buying_since_ns = now.get("buying_since_ns")
+                self._take(decode_record(line, HISTORY))
 
-    def _take(self, record: dict[str, Any]) -> None:
-        sent_s, ended_s = record["sent_ns"] / NS_PER_S, record["final_ns"] / NS_PER_S
-        asked_s = record["intended_ns"] / NS_PER_S
-        late_s, asked_s = sent_s - asked_s, max(asked_s, sent_s - ON_TIME_S)
-        is_served, attempts = record["outcome"] == "ok", record["attempts"]
+    def _take(self, record: Record) -> None:
+        asked_s, ended_s, is_served = wait_of(record)
+        is_late = record.lag_ns / NS_PER_S > LATE_S
         if not is_served:
-            is_cut_short = attempts and attempts[-1]["error"] == INTERRUPTED
-            if late_s > LATE_S or is_cut_short:
+            if is_late or record.is_cut_short:
                 return
             self.left += 1
             self.left_in[int(ended_s)] += 1
-        is_purchase = record["operation"] == BUY
-        self._came += record["step"] == 0
+        is_purchase = record.operation == BUY
+        self._came += record.step == 0
         if is_purchase and is_served:
             self.sold += 1
             self.sold_in[int(ended_s)] += 1
-        who = record["customer"]
+        asked_s = max(asked_s, record.sent_ns / NS_PER_S - ON_TIME_S)
+        who = record.customer
         self._answers.append(Answer(asked_s, ended_s, is_served, is_purchase, who))
+        if is_late:
+            record = replace(record, intended_ns=record.sent_ns)
+        if (wait := buyer_wait(record, self._steps, self._limit_s)) is not None:
+            self._waits.append(wait)
 
     @property
     def now_s(self) -> float:
@@ -168,7 +189,8 @@ class Shoppers:
         effect is not yet known.
         """
         answers, sells = self._since(broken_s), self.sells_since(broken_s)
-        longest_s, lasting_s = self._without_candles(answers, broken_s)
+        outage = self.outage(broken_s)
+        longest_s, lasting_s = outage.longest_stall_s, outage.ongoing_stall_s
         if longest_s >= OUTAGE_S:
             return "recovered" if sells and lasting_s < OUTAGE_S else "closed"
         if not sells:
@@ -199,7 +221,8 @@ class Shoppers:
         answers = self._told_of(broken_s)
         left = sum(not one.is_served for one in answers)
         gave_up = f"{left:,} gave up" if left else "nobody gave up"
-        longest_s, lasting_s = self._without_candles(answers, broken_s or 0.0)
+        outage = self.outage(self._stall_from_s() if broken_s is None else broken_s)
+        longest_s, lasting_s = outage.longest_stall_s, outage.ongoing_stall_s
         if lasting_s >= OUTAGE_S:
             return f"Nobody can buy: {lasting_s:.0f} s so far, and {gave_up}."
         if longest_s >= OUTAGE_S and broken_s is not None:
@@ -219,8 +242,11 @@ class Shoppers:
     @property
     def is_stuck(self) -> bool:
         """Whether there is an outage: a buyer is waiting and no order succeeds."""
-        answers = self._since(self.now_s - RECENT_S)
-        return self._without_candles(answers, 0.0)[1] >= OUTAGE_S
+        return self.outage(self._stall_from_s()).ongoing_stall_s >= OUTAGE_S
+
+    def _stall_from_s(self) -> float:
+        """Return the time of the latest completed order; no stall can be older."""
+        return next((w.end_s for w in reversed(self._waits) if w.succeeded), 0.0)
 
     def _told_of(self, broken_s: float | None) -> list[Answer]:
         return self._since(self.now_s - RECENT_S if broken_s is None else broken_s)
@@ -230,28 +256,11 @@ class Shoppers:
         newest = reversed(self._answers)
         return list(takewhile(lambda one: one.ended_s >= moment_s, newest))
 
-    def _without_candles(
-        self, answers: Sequence[Answer], since_s: float
-    ) -> tuple[float, float]:
-        """Return the lengths of the longest and of the ongoing outage. An outage is an
-        unbroken period in which orders were pending and none succeeded.
-        """
-        tries = [one for one in answers if one.is_purchase]
-        if self._buying_since_ns is not None:
-            asked_s = self._buying_since_ns / NS_PER_S
-            tries.insert(0, Answer(asked_s, self.now_s, False, True))
-        # The orders in `tries` are sorted by end time, newest first. Compute the
-        # running minimum of their start times.
-        first_s = accumulate((one.asked_s for one in tries), min)
-        longest_s = lasting_s = 0.0
-        begun_s = last_s = since_s
-        for one, asked_s in reversed([*zip(tries, first_s, strict=True)]):
-            # Time without any pending order does not count as an outage. After such a
-            # gap, measure from the start of the next order.
-            if asked_s > last_s:
-                begun_s = asked_s
-            lasting_s, last_s = one.ended_s - begun_s, one.ended_s
-            longest_s = max(longest_s, lasting_s)
-            if one.is_served:
-                begun_s = one.ended_s
-        return longest_s, 0.0 if self._buying_since_ns is None else lasting_s
+    def outage(self, broken_s: float) -> OutageFigures:
+        """Return the outage of buyers from `broken_s` until now."""
+        newest = reversed(self._waits)
+        waits = list(takewhile(lambda wait: wait.end_s >= broken_s, newest))
+        if self._buying_since_ns is None:
+            return measure_outage(waits, broken_s, self._limit_s)
+        waits.append(Wait(self._buying_since_ns / NS_PER_S, math.inf, False))
+        return measure_outage(waits, broken_s, self._limit_s, self.now_s)

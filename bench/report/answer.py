@@ -21,7 +21,7 @@ from chandlery.bench.analysis.advice import (
 from chandlery.bench.analysis.failover import experiments_of
 from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult
 from chandlery.bench.document import listed, number, plural
-from chandlery.bench.report.headline import experiment_name, offered_per_s
+from chandlery.bench.report.headline import experiment_name, offered_per_s, stall_text
 from chandlery.bench.report.ratios import bracketed, pair_of
 from chandlery.bench.results.descriptor import plain_name_of
 
@@ -71,7 +71,8 @@ def _observation(result: RunResult) -> str:
             outcome = "served every buyer but kept missing the SLO"
         elif outage.seconds is not None:
             outcome = f"had an outage of {number(outage.seconds)} s"
-            outcome = outcome if outage.seconds else "kept serving within the SLO"
+            if not outage.seconds:
+                outcome = f"kept serving within the SLO ({stall_text(outage)})"
         outcomes.setdefault(outcome, []).append(target.name)
     if outcomes:
         name = experiment_name(result, experiments[0]).lower()

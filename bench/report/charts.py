@@ -221,7 +221,7 @@ def fault_chart(
     for outage in outages:
         name, title = outage.target.name, outage_cell(outage).text
         if outage.seconds is not None:
-            title = f"outage {title}" if outage.seconds else "no outage"
+            title = f"outage {title}"
         y = Axis(f"{name}: {title}", 0, 2 * usual, ticks)
         plots.append(plot := Plot(x, y, 44 if has_series else 16))
         _shade(plot, outage, 0.0)
@@ -249,12 +249,10 @@ def _shade(plot: Plot, outage: Outage, at_s: float) -> None:
     """Draw a vertical line for a fault at time `at_s`, and shade the outage that
     followed.
     """
-    from_s = at_s + outage.start_s
-    to_s = at_s + outage.observed_s
-    if outage.seconds is not None:
-        to_s = min(to_s, from_s + outage.seconds)
     what = f"{outage.fault.kind} {outage.fault.component}"
-    plot.box((from_s, plot.bottom), (to_s, plot.top), HIT, 0.2, what)
+    for from_s, to_s in outage.periods_s:
+        left, right = (at_s + min(s, outage.observed_s) for s in (from_s, to_s))
+        plot.box((left, plot.bottom), (right, plot.top), HIT, 0.2, what)
     plot.upright(at_s, plot.bottom, plot.top, HIT)
 
 

@@ -131,7 +131,9 @@ def _outage(outage: Outage) -> dict[str, Any]:
         "fault": outage.fault.kind,
         **_some(outage.fault, "component role"),
         "outage_s": outage.seconds,
+        **_some(outage, "last_affected_s longest_stall_s"),
         **_some(outage, "observed_s orders_lost detection"),
+        "offered_orders_per_s": outage.trial.offered_orders_per_s,
         **_some(outage.impact, "buyers blocked left"),
     }
 

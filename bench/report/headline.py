@@ -34,12 +34,19 @@ from chandlery.bench.document import (
     quantile_name,
     seconds,
 )
-from chandlery.bench.fault_kinds import KIND_BY_NAME
+from chandlery.bench.fault_kinds import KIND_BY_NAME, MACHINE_LOSS
 from chandlery.bench.report.ratios import bracketed
 from chandlery.bench.report.trust import trust_of
 from chandlery.bench.results.descriptor import PLACE
 
 FAULT_NAMES = {name: kind.label for name, kind in KIND_BY_NAME.items()}
+REGION_FAULT_NAMES = {
+    MACHINE_LOSS: "region loss",
+    "kill": "process kill in a region",
+    "partition": "region partition",
+}
+SHORT_OUTAGE_S = 1.0
+"""A shorter outage is shown with the longest stall, which the SLO may have hidden."""
 INVALID = Cell("invalid trial", None, "bad")
 
 
@@ -257,7 +264,7 @@ def experiment_name(result: RunResult, experiment: Experiment) -> str:
     name = FAULT_NAMES[experiment.kind]
     outages = [one for some in experiment.outages.values() for one in some]
     if all(one.fault.role == PLACE for one in outages):
-        name = "region outage" if experiment.kind in ("kill", "partition") else name
+        name = REGION_FAULT_NAMES.get(experiment.kind, name)
     durations = {
         f.duration_s for f in result.scenario.faults if f.kind == experiment.kind
     }
@@ -265,7 +272,9 @@ def experiment_name(result: RunResult, experiment: Experiment) -> str:
         name += f" of {duration_s:g} s"
     if experiment.load_name in result.scenario.fault_trials:
         is_only = all(len(one.trial.faults) == 1 for one in outages)
-        name = experiment.load_name + ("" if is_only else f": {name}")
+        # A trial's name is free text, and may suggest that a kill was a silent failure.
+        kind = f" ({name})" if experiment.kind == "kill" else ""
+        name = experiment.load_name + (kind if is_only else f": {name}")
     elif len(result.load_names) > 1:
         name += f" at the {experiment.load_name} load"
     name += f" (no. {experiment.number})" if experiment.number > 1 else ""
@@ -283,7 +292,46 @@ def outage_cell(outage: Outage) -> Cell:
         return Cell(f"still slow after {observed}", None, "note")
     if outage.seconds is None:
         return Cell(f"no recovery within {observed}", None, "bad")
-    return Cell(seconds(outage.seconds))
+    if outage.seconds >= SHORT_OUTAGE_S:
+        return Cell(seconds(outage.seconds))
+    return Cell(f"{seconds(outage.seconds)} ({stall_text(outage)})")
+
+
+def stall_text(outage: Outage) -> str:
+    """Describe the longest stall, or the slowest order if no stall was stored."""
+    if outage.longest_stall_s is None:
+        return f"slowest order {milliseconds(outage.impact.longest_wait_ms)}"
+    return f"longest stall {stall_cell(outage)}"
+
+
+def stall_cell(outage: Outage) -> str | None:
+    """Format the longest time without a completed order, if it is known."""
+    stall_s = outage.longest_stall_s
+    return None if stall_s is None else milliseconds(1000 * stall_s)
+
+
+def last_affected_cell(outage: Outage) -> str | None:
+    """Format the time until the last affected buyer, if the target recovered."""
+    if outage.last_affected_s is None:
+        return None
+    return (
+        f"after {seconds(outage.last_affected_s)}" if outage.impact.blocked else "none"
+    )
+
+
+def fault_conditions(experiments: Sequence[Experiment]) -> str:
+    """Describe the load and the number of trials, such as "at 16 orders/s, 1 trial"."""
+    by_target = [some for one in experiments for some in one.outages.values()]
+    rate = number(offered_per_s([one.trial for some in by_target for one in some]))
+    return f"at {rate} orders/s, {_trial_count(by_target)}"
+
+
+def _trial_count(by_target: Sequence[Sequence[Outage]]) -> str:
+    counts = {sum(one.trial.is_valid for one in some) for some in by_target} - {0}
+    if max(counts, default=1) == 1:
+        return "1 trial"
+    fewest = f"{min(counts)} to " if len(counts) > 1 else ""
+    return f"worst of {fewest}{max(counts)} trials"
 
 
 def lost_cell(outage: Outage) -> Cell:
@@ -329,15 +377,11 @@ def _failure(result: RunResult, experiment: Experiment) -> list[Row]:
     title = experiment_name(result, experiment)
     if len(windows) == 1:
         title += f", observed for {min(windows)} s"
-    valid = [
-        sum(o.trial.is_valid for o in some) for some in experiment.outages.values()
-    ]
-    title += f", worst of {max(valid)} trials" if max(valid) > 1 else ", 1 trial"
     slo = milliseconds(result.scenario.objective.order_latency_ms)
-    is_shared = experiment.load_name in (
-        *result.shared_loads,
-        *result.scenario.fault_trials,
-    )
+    if is_shared := _has_shared_load(result, experiment):
+        title += f", {fault_conditions([experiment])}"
+    else:
+        title += f", {_trial_count([*experiment.outages.values()])}"
     return _group(
         title,
         row("Component", component_name),
@@ -348,6 +392,8 @@ def _failure(result: RunResult, experiment: Experiment) -> list[Row]:
         if len(windows) < 2
         else row("Observed for", lambda o: f"{o.observed_s:.0f} s"),
         row("Outage (RTO)", outage_cell),
+        row("Last affected buyer", last_affected_cell),
+        row("Longest stall", stall_cell),
         row("Detection timeout", lambda o: o.detection),
         row("Acknowledged orders lost (RPO)", lost_cell),
         row("Buyers without an order", lambda o: _of_buyers(o, o.impact.left)),
@@ -361,13 +407,22 @@ def _failure(result: RunResult, experiment: Experiment) -> list[Row]:
     )
 
 
+def _has_shared_load(result: RunResult, experiment: Experiment) -> bool:
+    return experiment.load_name in (*result.shared_loads, *result.scenario.fault_trials)
+
+
 def _of_buyers(outage: Outage, count: int) -> str:
     return f"{count:,} of {outage.impact.buyers:,}"
 
 
 def _other_failures(result: RunResult, experiments: Sequence[Experiment]) -> list[Row]:
+    title = "Outage after other failures"
+    loads = {one.load_name for one in experiments}
+    is_one_rate = len(loads) == 1 or loads <= {*result.scenario.fault_trials}
+    if experiments and is_one_rate and _has_shared_load(result, experiments[0]):
+        title += f", {fault_conditions(experiments)}"
     return _group(
-        "Outage after other failures",
+        title,
         *(
             _outage_row(result, one, experiment_name(result, one), outage_cell)
             for one in experiments

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from chandlery.bench.analysis.advice import is_trust_unknown, is_verified, validators_of
-from chandlery.bench.analysis.failover import experiments_of
+from chandlery.bench.analysis.failover import Experiment, experiments_of
 from chandlery.bench.analysis.run import EXTERNAL_DATABASE, RunResult, TargetResult
 from chandlery.bench.analysis.statistics import (
     TRIALS_MIN,
@@ -64,6 +64,11 @@ def _serious(result: RunResult) -> Iterator[str]:
         shown = (experiment.worst(name) for name in experiment.outages)
         if len({one.detection for one in shown if one and one.detection}) > 1:
             yield "Outages mostly reflect the detection timeouts, which differ."
+    if any(one.kind == "kill" and not _is_by_command(one) for one in experiments):
+        yield (
+            "Killed processes refuse connections immediately. A lost machine is "
+            "silent, and can cause a longer outage."
+        )
     chains = [
         t for t in result.measured if t.descriptor and validators_of(t.descriptor)
     ]
@@ -147,6 +152,11 @@ def size_caveat(result: RunResult) -> str:
         parts.append(f"sweep steps of {(knee.resolution - 1) * 100:.0f} %{probes}")
     text = "; ".join(parts)
     return text and f"Precision: {text}."
+
+
+def _is_by_command(experiment: Experiment) -> bool:
+    outages = (one for some in experiment.outages.values() for one in some)
+    return all(one.fault.component.startswith(BY_COMMAND) for one in outages)
 
 
 def _not_measured(result: RunResult) -> list[str]:

@@ -44,9 +44,11 @@ from chandlery.bench.report.answer import plain_name
 from chandlery.bench.report.headline import (
     component_name,
     experiment_name,
+    last_affected_cell,
     lost_cell,
     metric_cell,
     outage_cell,
+    stall_cell,
 )
 from chandlery.bench.report.hosts import cluster_of, hosts_section
 from chandlery.bench.report.limits import (
@@ -199,6 +201,8 @@ def _faults(result: RunResult) -> Section:
             [
                 name if one.trial.is_valid else f"{name} (INVALID)",
                 *(component_name(one), f"{one.observed_s:.0f} s", outage_cell(one)),
+                last_affected_cell(one) or NOT_AVAILABLE,
+                stall_cell(one) or NOT_AVAILABLE,
                 *(one.detection or NOT_AVAILABLE, lost_cell(one)),
                 *(f"{one.impact.buyers:,}", f"{one.impact.left:,}"),
                 f"{one.impact.blocked - one.impact.left:,}",
@@ -208,7 +212,8 @@ def _faults(result: RunResult) -> Section:
             for one in outages
         ]
     header = (
-        *("target", "component", "observed for", "outage (RTO)", "detection timeout"),
+        *("target", "component", "observed for", "outage (RTO)"),
+        *("last affected buyer", "longest stall", "detection timeout"),
         *(
             "orders lost (RPO)",
             "buyers",
@@ -220,9 +225,10 @@ def _faults(result: RunResult) -> Section:
     slo = milliseconds(result.scenario.objective.order_latency_ms)
     meaning = (
         "A fault is observed until the next one or the end of the load. The outage "
-        f"is the longest period in which buyers got no order or waited over {slo}. A "
-        "killed node stays down unless the scenario restarts it; a crashed process is "
-        "restarted by its supervisor."
+        f"is the total time in which buyers got no order or waited over {slo}. In a "
+        "stall, buyers wait and no order completes. A lost machine is silent, whereas "
+        "a killed process refuses connections, which clients notice sooner. Both stay "
+        "down unless the scenario restarts them; a crashed process restarts."
     )
     others = (charts.fault_chart(result, one) for one in experiments[1:])
     timelines = [

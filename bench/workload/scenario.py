@@ -280,6 +280,10 @@ class Fault:
     """If set, the fault is injected in an extra trial with this name. That trial uses
     the rate of `[arrivals]`, and runs on each target that has one of the fault's roles.
     """
+    repeats: Annotated[int, Within(1, 100)] = 1
+    """Number of times that the extra trial is run. Each run has its own seed, and so
+    its own moment in `within_s`. Reports show the worst run.
+    """
     detection_s: Annotated[int, Within(0, 600)] = 0
     """The failure detection timeout to configure on the target for the extra trial that
     `trial` names. 0 keeps the target's default.
@@ -1058,6 +1062,8 @@ def _check_faults_run(scenario: Scenario) -> Iterator[str]:
             yield f"{place}.duration_s: no effect, as a crashed process is restarted"
         if fault.detection_s and not fault.trial:
             yield f"{place}.detection_s: it needs a separate trial; set 'trial'"
+        if fault.repeats > 1 and not fault.trial:
+            yield f"{place}.repeats: needs 'trial'; otherwise set trials.with_fault"
         if fault.trial in (load.name for load in loads):
             yield f"{place}.trial: a load has the same name"
 
