@@ -19,6 +19,7 @@ from typing import Any
 
 import orjson
 
+from chandlery.bench.fault_kinds import MACHINE_LOSS
 from chandlery.bench.results.folder import NS_PER_S, Record
 from chandlery.common.ethereum import rlp
 
@@ -185,6 +186,8 @@ def _step(line: dict[str, Any]) -> Step | None:
     match line["event"]:
         case "asked":
             return Step(at_s, TEACHER, (component,), str(line["fault"]))
+        case "begun" if line["fault"] == MACHINE_LOSS:
+            return Step(at_s, component, (), "is silent")
         case "dead":
             return Step(at_s, component, (), f"is dead ({line['exit']})")
         case "primary" if line.get("before"):

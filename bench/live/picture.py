@@ -3,7 +3,7 @@
     async with Observer(descriptor) as observer:  # the content of `descriptor.json`
         state = await observer.state()  # about once a second
         state["shoppers"] = shoppers.drawn()
-        await observer.act("db1", "kill")
+        await observer.act("db1", "machine-loss")
 
 `static/picture.js` draws the diagram. Component states come from the deployment's
 supervisor process, and link traffic from the kernel's TCP counters. The leader is the
@@ -25,7 +25,7 @@ import aiohttp
 
 from chandlery.bench.clients.control import Control, ControlError, primary_locator
 from chandlery.bench.errors import BenchError
-from chandlery.bench.fault_kinds import Tool
+from chandlery.bench.fault_kinds import MACHINE_LOSS, Tool
 from chandlery.bench.faults.cgroups import Cgroups
 from chandlery.bench.faults.effects import Injection
 from chandlery.bench.faults.equipment import Equipment
@@ -51,14 +51,15 @@ IDLE_AFTER_S = 2.5
 BEHIND_BLOCKS = 5
 STATES = {"running": "up", "paused": "frozen", "starting": "starting"}
 CAN = {
-    "up": ("kill", "pause"),
-    "behind": ("kill", "pause"),
-    "frozen": ("resume", "kill"),
-    "cut": ("join", "kill"),
+    "up": (MACHINE_LOSS, "kill", "pause"),
+    "behind": (MACHINE_LOSS, "kill", "pause"),
+    "frozen": ("resume", MACHINE_LOSS, "kill"),
+    "cut": ("join", MACHINE_LOSS, "kill"),
     "down": ("restart",),
 }
-REMEDIES = {"kill": "restart", "pause": "resume"}
+REMEDIES = {MACHINE_LOSS: "restart", "kill": "restart", "pause": "resume"}
 """The process faults of the live pages, and the action that ends each of them."""
+ACTIONS = (*REMEDIES, "resume", "restart", "cut", "join")
 NEWEST_BLOCK = {
     "jsonrpc": "2.0",
     "id": 1,
@@ -123,6 +124,8 @@ class Observer:
         self._http: aiohttp.ClientSession | None = None
         self._standing, self._standing_s = Standing(), float("-inf")
         self._acting: set[asyncio.Task[None]] = set()
+        self.lost_elsewhere: Collection[str] = ()
+        """The machines that a scenario has taken away, and will bring back itself."""
         self.components: list[ComponentState] = []
         """The components' states, as the supervisor last reported them."""
 
@@ -170,12 +173,16 @@ class Observer:
         }
 
     async def act(self, part: str, action: str) -> None:
-        """Apply an action to a component: "kill", "pause", "resume", "restart", "cut"
-        (partition it from the network) or "join" (reconnect it).
+        """Apply an action to a component: "machine-loss", "kill", "pause", "resume",
+        "restart", "cut" (partition it from the network) or "join" (reconnect it).
 
         A slow action continues in the background after this method returns. Raises
         BenchError.
         """
+        if part in self.lost_elsewhere:
+            raise BenchError(f"the scenario has broken {part}, and will repair it")
+        if action == "resume" and self._is_lost(part):
+            raise BenchError(f"{part} has lost its machine, and can only be restarted")
         if action in ("cut", "join"):
             await self._set_cut(part, action == "cut")
             return
@@ -196,9 +203,8 @@ class Observer:
             control = Control(self._control.path, START_TIMEOUT_S)
             closing.push_async_callback(control.close)
             if action in REMEDIES:
-                fault = Injection(
-                    action, (part,), Tool.SUPERVISOR, control, self._equipment
-                )
+                tool = self._tool(action)
+                fault = Injection(action, (part,), tool, control, self._equipment)
                 await fault.apply()
                 self._stopped[part] = fault
             elif earlier and action == REMEDIES[earlier.kind]:
@@ -210,6 +216,18 @@ class Observer:
             if earlier is not None:
                 closing.push_async_callback(earlier.control.close)
                 await earlier.undo()
+
+    def _tool(self, kind: str) -> Tool:
+        if kind != MACHINE_LOSS:
+            return Tool.SUPERVISOR
+        return Tool.FREEZE if self._cgroups is None else Tool.FREEZE_AND_FILTER
+
+    def _is_lost(self, part: str) -> bool:
+        """Return whether a component's machine is lost. The supervisor only knows that
+        its processes are paused.
+        """
+        own = self._stopped.get(part)
+        return part in self.lost_elsewhere or bool(own and own.kind == MACHINE_LOSS)
 
     async def _set_cut(self, part: str, is_cut: bool) -> None:
         cut = self._cut | {part} if is_cut else self._cut - {part}
@@ -239,7 +257,9 @@ class Observer:
         if state == "up":
             state = "behind" if name in self._standing.behind else state
             state = "cut" if name in self._cut else state
-        can = CAN.get(state, ())
+        elif state == "frozen" and self._is_lost(name):
+            state = "down"
+        can = () if name in self.lost_elsewhere else CAN.get(state, ())
         has_cables = self._cgroups is not None or self._split is not None
         if has_cables and "pause" in can:
             can = (*can, "cut")

@@ -27,6 +27,7 @@ from aiohttp import web
 from chandlery.bench.cli import Terminal
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.failures import Failures, failures_in
+from chandlery.bench.live.picture import ACTIONS as ACTIONS
 from chandlery.bench.live.picture import Observer
 from chandlery.bench.live.shoppers import Shoppers
 from chandlery.bench.results.descriptor import drawing_of, plain_name_of
@@ -43,7 +44,6 @@ from chandlery.bench.results.folder import (
 from chandlery.common.installed import PYTHON_MODULE
 
 SHOWN_S = 60
-ACTIONS = ("kill", "pause", "resume", "restart", "cut", "join")
 WITHOUT_SHOPPERS = {"waiting": "Comes later.", "done": "Measured."}
 BROKEN = ("down", "frozen", "cut")
 LOOKED_EVERY_S = 1.0  # An open page polls the server at least this often.
@@ -78,6 +78,7 @@ class WatchedTarget:
         self._states: dict[str, str] = {}
         self._changes: list[dict[str, Any]] = []
         self._broken_s: float | None = None
+        self._clicked_s: float | None = None  # when the user last injected a fault
         self._facts: dict[str, Any] = {}
         self._failures = Failures()
         # The deployment's regions. Empty unless it spans several regions.
@@ -90,7 +91,7 @@ class WatchedTarget:
         newest = self._newest()
         if newest is not None and newest != self._trial:
             self._trial, self._shoppers = newest, Shoppers(newest)
-            self._changes, self._broken_s = [], None
+            self._changes, self._broken_s, self._clicked_s = [], None, None
         self._shoppers.read()
         path = self._run.path / "targets" / self.name / "target.json"
         if path.exists():
@@ -106,6 +107,8 @@ class WatchedTarget:
             self._observer = Observer(
                 self._facts["descriptor"], folder, failures=self._failures
             )
+        if self._observer is not None:
+            self._observer.lost_elsewhere = self._shoppers.lost_machines
 
     def _newest(self) -> Path | None:
         """Return the folder of the latest trial or load sweep measurement."""
@@ -160,6 +163,7 @@ class WatchedTarget:
             "wait_ms": None if wait_s is None else 1_000 * wait_s,
             "sold": shoppers.sold,
             "unserved_all": shoppers.left,
+            "outage": self._outage(),
             "changes": [one for one in self._changes if one["second"] in seconds],
             "picture": picture,
             "places": self._places,
@@ -167,6 +171,20 @@ class WatchedTarget:
             "by_hand": self.by_hand(),
             "missing": self._facts.get("missing"),
             "failure": self._failure(),
+        }
+
+    def _outage(self) -> dict[str, float] | None:
+        """Return the outage since the latest fault, under the keys of a report."""
+        known_s = [
+            s for s in (self._shoppers.fault_s, self._clicked_s) if s is not None
+        ]
+        if (fault_s := max(known_s, default=self._broken_s)) is None:
+            return None
+        outage = self._shoppers.outage(fault_s)
+        return {
+            "outage_s": outage.outside_slo_s,
+            "last_affected_s": outage.last_affected_s,
+            "longest_stall_s": outage.longest_stall_s,
         }
 
     def _failure(self) -> str:
@@ -232,6 +250,8 @@ class WatchedTarget:
             line = {"at": time.time(), "part": part, "action": action}
             with (self._trial / BY_HAND).open("ab") as file:
                 file.write(orjson.dumps(line, option=orjson.OPT_APPEND_NEWLINE))
+        if action not in ("resume", "restart", "join"):
+            self._clicked_s = self._shoppers.now_s
         # For a region, recording the action is enough. The benchmark's process reads
         # the record, and then partitions or reconnects the region.
         if not is_place:

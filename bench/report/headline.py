@@ -41,9 +41,9 @@ from chandlery.bench.results.descriptor import PLACE
 
 FAULT_NAMES = {name: kind.label for name, kind in KIND_BY_NAME.items()}
 REGION_FAULT_NAMES = {
-    MACHINE_LOSS: "region loss",
-    "kill": "process kill in a region",
-    "partition": "region partition",
+    MACHINE_LOSS: "region outage",
+    "kill": "region outage by process kill",
+    "partition": "region outage by partition",
 }
 SHORT_OUTAGE_S = 1.0
 """A shorter outage is shown with the longest stall, which the SLO may have hidden."""

@@ -29,6 +29,7 @@ from chandlery.bench.clients.interface import Progress
 from chandlery.bench.document import plural
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.failures import Failures
+from chandlery.bench.live.picture import ACTIONS as ACTIONS
 from chandlery.bench.live.picture import Observer, label_of
 from chandlery.bench.live.shoppers import Shoppers
 from chandlery.bench.results.descriptor import PRIMARY
@@ -61,12 +62,12 @@ COMPARED = 3
 # Minimum seconds between the presenter's action and the check for lost orders.
 CALM_S = 2.0
 BROKEN = {
+    "machine-loss": ("lost power", "the power cut"),
     "kill": ("died", "the crash"),
     "pause": ("froze", "the freeze"),
     "cut": ("was cut off", "the cut"),
 }
 DOUBLE = "double"  # the action that attempts a double spend at a node
-ACTIONS = ("kill", "pause", "resume", "restart", "cut", "join")
 # Number of the latest requests to search for acknowledged orders.
 RECENT = 200
 # Number of customer sessions whose transactions are signed in advance, before a shop

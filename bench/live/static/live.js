@@ -52,7 +52,7 @@ function makeSection(name) {
   figure.append(chart);
   const caption = add(figure, "figcaption");
   const words = [add(caption, "span"), add(caption, "span")];
-  return { section, picture, chart, words, hand: add(section, "p", "hand"), act };
+  return { section, picture, chart, words, outage: add(section, "p", "outage"), hand: add(section, "p", "hand"), act };
 }
 
 // Only a run with several sites has a map.
@@ -90,9 +90,15 @@ function drawSeconds(chart, { orders, unserved, changes, second }, top) {
   );
 }
 
+function outageText({ outage_s, last_affected_s, longest_stall_s }) {
+  const last = last_affected_s ? `, last affected buyer after ${time(1_000 * last_affected_s)}` : "";
+  const total = outage_s ? time(1_000 * outage_s) : "no time";
+  return `Since the last fault: ${total} outside the SLO${last}, longest stall ${time(1_000 * longest_stall_s)}.`;
+}
+
 function show(target, top) {
   if (!sections.has(target.name)) sections.set(target.name, makeSection(target.name));
-  const { section, picture, chart, words, hand } = sections.get(target.name);
+  const { section, picture, chart, words, outage, hand } = sections.get(target.name);
   section.className = target.phase;
   picture.show(target.picture);
   showPlaces(sections.get(target.name), target);
@@ -100,6 +106,7 @@ function show(target, top) {
   const wait = target.wait_ms === null ? "" : `, each after ${time(target.wait_ms)}`;
   write(words[0], `${target.sold.toLocaleString("en")} candles sold${wait}`);
   write(words[1], target.missing ?? `the last minute, up to ${top} per second`);
+  write(outage, target.outage ? outageText(target.outage) : "");
   write(hand, target.by_hand.length && !isArena ? SPOILED : "");
 }
 
@@ -123,7 +130,7 @@ async function refresh() {
   if (state.error) return state;
   isArena = Boolean(state.rate);
   // During a measurement, an accidental click must not spoil the trial.
-  tools ??= drawTools(document.getElementById("tools"), { first: isArena ? "kill" : "" });
+  tools ??= drawTools(document.getElementById("tools"), { first: isArena ? "machine-loss" : "" });
   document.getElementById("rate").hidden = !isArena;
   if (isArena && document.activeElement !== slider) {
     slider.max = state.rate.most;

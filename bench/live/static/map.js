@@ -27,6 +27,7 @@ const GAP = 5; // Pixels between labels.
 const ROUNDS = 80;
 const WORDS = {
   partition: "cut off",
+  "machine-loss": "lost",
   kill: "dead",
   pause: "frozen",
   "one-way": "not heard",

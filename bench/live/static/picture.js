@@ -32,9 +32,10 @@
 //
 // Options, all optional:
 //   act(part, action)  Called when a component is clicked or chosen by keyboard. The action is
-//                      the selected tool's ("kill", "pause" or "cut"), or for a broken component
-//                      its remedy ("restart", "resume" or "join"). On a focused component,
-//                      Enter does the same; K, F, C and S kill, freeze, cut and start it.
+//                      the selected tool's ("machine-loss", "kill", "pause" or "cut"), or for a
+//                      broken component its remedy ("restart", "resume" or "join"). On a focused
+//                      component, Enter does the same; P, K, F, C and S power off, kill, freeze,
+//                      cut and start it.
 //   tools              The result of `drawTools`, which holds the selected tool.
 //   isStill            Turns off the animation, for reports.
 //
@@ -48,7 +49,7 @@ const SCALES = [1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 5_000, 20_000, 100_00
 const NARROW = 520; // Pixels. Below this width, each row of components is ROW_HIGH pixels high.
 const ROW_HIGH = 88;
 const PERSON_WIDE = 17 / 48; // As a share of a component's width.
-const KEYS = { k: "kill", f: "pause", c: "cut", s: "" };
+const KEYS = { p: "machine-loss", k: "kill", f: "pause", c: "cut", s: "" };
 const REMEDIES = { down: "restart", frozen: "resume", cut: "join" };
 const WORDS = {
   up: "works",
@@ -59,7 +60,7 @@ const WORDS = {
   behind: "is behind",
   lies: "lies",
 };
-const TOOLS = { "": "does nothing", kill: "kills", pause: "freezes", cut: "cuts off" };
+const TOOLS = { "": "does nothing", "machine-loss": "powers off", kill: "kills", pause: "freezes", cut: "cuts off" };
 // The rows, from the top. A row's second kind is placed in the middle of its first.
 const LEVELS = [["dns", "people"], ["edge"], ["balancer"], ["server", "cache"], ["database"]];
 

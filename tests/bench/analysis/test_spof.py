@@ -35,7 +35,7 @@ from tests.common.wording import mentions
 
 
 def verdict(word: Impact, outage_s: float = 0.0) -> OperationVerdict:
-    return OperationVerdict(word, 100, 90, 12.5, outage_s)
+    return OperationVerdict(word, 100, 90, 12.5, outage_s, outage_s, outage_s)
 
 
 def cell(component: str, browse: Impact, order: Impact, fault: str = "kill") -> Cell:

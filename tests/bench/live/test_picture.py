@@ -81,6 +81,22 @@ async def test_a_part_that_is_killed_from_a_terminal_is_dark(network: Path) -> N
         await shown(observer, "node1", "up")
 
 
+async def test_a_lost_machine_is_shown_dead_and_restarts_as_a_new_process(
+    network: Path,
+) -> None:
+    async with Observer(read_json(network / "descriptor.json")) as observer:
+        await shown(observer, "node2", "up")
+        before = observer.components[1].pid
+        await observer.act("node2", "machine-loss")
+        await shown(observer, "node2", "down")
+        assert observer.components[1].state == "paused"
+        with pytest.raises(BenchError, match="restarted"):
+            await observer.act("node2", "resume")
+        await observer.act("node2", "restart")
+        await shown(observer, "node2", "up")
+        assert observer.components[1].pid != before
+
+
 async def test_the_parts_stay_while_the_supervisor_is_slow(
     network: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,7 +46,8 @@ def test_latency_outage_and_clients_are_those_of_the_samples(run: RunFolder) -> 
         "Order latency p50": ("10", "900"),
         "CPU per order": ("10", "40"),
         "Disk writes per order": ("0.1", "0.4"),
-        "Outage": ("5.91 s", "0 s"),
+        "Outage": ("5.91 s", "0 s (longest stall 100 ms)"),
+        "Last affected buyer": ("after 5.91 s", "none"),
         "Acknowledged orders lost": ("0", "0"),
         "Buyers without": ("60 of 360", "0 of 369"),
         "Slowest completed": ("10 ms", "900 ms"),
@@ -123,14 +124,21 @@ def test_each_of_two_faults_has_its_own_figures(two_faults: RunResult) -> None:
 
 
 @pytest.mark.parametrize(
-    ("slow_at_s", "outage"),
-    [([20], "5.91 s"), ([35], "5.91 s"), ([8], "12 s")],
+    ("slow_at_s", "outage", "last"),
+    [([20], "9.91 s", "24 s"), ([8], "9.91 s", "12 s"), ([10, 20], "13.9 s", "24 s")],
 )
-def test_a_slow_order_extends_an_outage_only_if_it_follows_closely(
-    run: RunFolder, slow_at_s: list[int], outage: str
+def test_later_slow_orders_add_their_own_time_to_the_outage(
+    run: RunFolder, slow_at_s: list[int], outage: str, last: str
 ) -> None:
     delay(run.path / TRIAL, slow_at_s)
-    assert cell(analyse_run(run), "Outage", "single") == outage
+    result = analyse_run(run)
+    assert cell(result, "Outage", "single") == outage
+    assert cell(result, "Last affected buyer", "single") == f"after {last}"
+
+
+def test_one_slow_order_at_the_very_end_is_no_failure_to_recover(run) -> None:
+    delay(run.path / TRIAL, [35])
+    assert cell(analyse_run(run), "Outage", "single") == "9.91 s"
 
 
 def test_a_target_that_completes_every_order_late_is_slow_and_not_down(run) -> None:

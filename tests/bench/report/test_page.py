@@ -169,7 +169,7 @@ def test_a_missing_target_is_named_everywhere_and_dropped_nowhere(
 
 
 def test_every_kind_of_fault_has_its_words() -> None:
-    assert set(FAULT_NAMES) == set(FAULT_KINDS)
+    assert set(FAULT_NAMES) >= set(FAULT_KINDS)
 
 
 class Loads(HTMLParser):

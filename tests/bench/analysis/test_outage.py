@@ -1,0 +1,91 @@
+"""Tests of the outage figures, on histories whose stalls are known exactly."""
+
+import math
+from random import Random
+
+import pytest
+
+from chandlery.bench.analysis.outage import Wait, buyer_wait, measure_outage
+from tests.bench.made_run import attempted
+
+LIMIT_S = 1.0
+
+
+def figures(waits: list[Wait], fault_s: float, until_s: float = math.inf):
+    found = measure_outage(waits, fault_s, LIMIT_S, until_s)
+    return pytest.approx(
+        (found.outside_slo_s, found.last_affected_s, found.longest_stall_s)
+    )
+
+
+def stalled(*stalls: tuple[float, float]) -> list[Wait]:
+    """Return ten instant orders per second, of which those in a stall wait it out."""
+    return [
+        Wait(at_s, next((b for a, b in stalls if a <= at_s < b), at_s), True)
+        for at_s in (tenth / 10 for tenth in range(600))
+    ]
+
+
+def test_repeated_stalls_add_up() -> None:
+    assert figures(stalled((10, 14), (22, 28), (40, 43)), 10) == (13, 33, 6)
+
+
+def test_a_stall_within_the_slo_is_no_outage_but_is_reported() -> None:
+    assert figures(stalled((10, 10.8)), 10) == (0, 0, 0.8)
+
+
+def test_time_before_the_fault_is_not_counted() -> None:
+    assert figures(stalled((2, 5), (8, 14)), 10) == (4, 4, 4)
+
+
+def test_immediate_refusals_are_an_outage_although_nobody_waits() -> None:
+    waits = [Wait(at_s, at_s, not 10 <= at_s <= 30) for at_s in range(60)]
+    assert figures(waits, 10) == (20, 20, 20)
+
+
+def test_failures_are_not_joined_across_a_time_without_buyers() -> None:
+    waits = [Wait(10, 11, False), Wait(40, 42, False), Wait(44, 44, True)]
+    assert figures(waits, 10) == (3, 32, 2)
+
+
+def test_one_hanging_buyer_is_outside_the_slo_but_stalls_nobody() -> None:
+    assert figures([*stalled(), Wait(10, 20, False)], 10) == (10, 10, 0.1)
+
+
+@pytest.mark.parametrize(("until_s", "outside_s"), [(10.5, 0), (13, 3)])
+def test_a_pending_order_is_affected_only_beyond_the_limit(
+    until_s: float, outside_s: float
+) -> None:
+    found = measure_outage(stalled((10, 20)), 10, LIMIT_S, until_s)
+    assert found.outside_slo_s == pytest.approx(outside_s)
+    assert found.ongoing_stall_s == pytest.approx(until_s - 10)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_outage_covers_every_affected_wait_in_any_order(seed: int) -> None:
+    draw = Random(seed)
+    starts = [draw.uniform(0, 100) for _ in range(80)]
+    waits = [Wait(s, s + draw.expovariate(1), draw.random() < 0.8) for s in starts]
+    found = measure_outage(waits, 0, LIMIT_S)
+    assert found == measure_outage(reversed(waits), 0, LIMIT_S)
+    assert found.outside_slo_s <= found.last_affected_s
+    for start_s, end_s, succeeded in waits:
+        if not succeeded or end_s - start_s > LIMIT_S:
+            assert any(a <= start_s and end_s <= b for a, b in found.periods_s)
+
+
+@pytest.mark.parametrize(
+    ("visit", "step", "ended_s", "expected"),
+    [
+        ("buyer", 0, 5.0, Wait(1.0, 5.0, False)),
+        ("buyer", 0, 1.5, None),
+        ("buyer", 2, 5.0, None),
+        ("browser", 0, 5.0, None),
+    ],
+)
+def test_a_read_counts_only_if_it_is_slow_and_precedes_an_order(
+    visit: str, step: int, ended_s: float, expected: Wait | None
+) -> None:
+    steps = {"buyer": ["browse", "place_order", "browse"], "browser": ["browse"]}
+    record = attempted("browse", 1.0, ended_s, visit=visit, step=step)
+    assert buyer_wait(record, steps, LIMIT_S) == expected

@@ -1,0 +1,98 @@
+"""Tests that a report, `spof` and the live page agree on the outage of a real run."""
+
+import asyncio
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chandlery.bench.analysis.failover import outages_of
+from chandlery.bench.analysis.run import TargetResult
+from chandlery.bench.analysis.spof import SLO_MS, Cell
+from chandlery.bench.analysis.trial import analyse_trial
+from chandlery.bench.clients.control import Control
+from chandlery.bench.live.server import WatchedTarget
+from chandlery.bench.results.folder import EVENTS, RunFolder, read_lines, read_trial
+from chandlery.bench.session import run_loop
+from chandlery.bench.spof import judge
+from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.trial import TrialPlan, run_trial
+from chandlery.bench.workload.scenario import parse_scenario
+
+KEYS = ("outage_s", "last_affected_s", "longest_stall_s")
+FIRST_STALL_S, LATER_STALLS_S, BETWEEN_S = 4, (6, 4), 2
+ARRIVAL_GAP_S = 0.5
+"""No gap between two buyers of this seeded load is longer."""
+SCENARIO = f"""
+targets = ["synthetic"]
+customers = 20
+arrivals = {{ sessions_per_s = 20 }}
+phases = {{ warmup_s = 0, baseline_s = 1, guard_s = 0, after_fault_s = 24 }}
+objective = {{ order_latency_ms = {SLO_MS} }}
+retry = {{ attempt_timeout_ms = 10000 }}
+session = [{{ name = "buyer", weight = 1, steps = ["place_order"] }}]
+fault = [{{ kind = "pause", duration_s = {FIRST_STALL_S} }}]
+"""
+
+
+def test_spof_judges_by_the_slo_of_its_own_load() -> None:
+    text = (files("chandlery.bench") / "steady.toml").read_text()
+    assert parse_scenario(text, "steady.toml").objective.order_latency_ms == SLO_MS
+
+
+async def stall_again(plan: TrialPlan) -> None:
+    """Once the scenario's pause has ended, plant stalls that it knows nothing of."""
+    while not any(e["event"] == "running" for e in read_lines(plan.folder / EVENTS)):  # noqa: ASYNC110
+        await asyncio.sleep(0.1)
+    descriptor = plan.running.descriptor
+    control = Control(descriptor.control)
+    for stall_s in LATER_STALLS_S:
+        await asyncio.sleep(BETWEEN_S)
+        await control.pause(descriptor.components[0].name)
+        await asyncio.sleep(stall_s)
+        await control.resume(descriptor.components[0].name)
+    await control.close()
+
+
+async def run_watched(run: RunFolder, folder: Path) -> dict[str, Any]:
+    """Run the trial with the live page open, and return the page's last state."""
+    launcher, page = Launcher("synthetic", folder), WatchedTarget(run, "synthetic")
+    try:
+        scenario = parse_scenario(SCENARIO, "stalls.toml")
+        plan = TrialPlan(scenario, 11, await launcher.start(), folder, lambda _: None)
+        async with asyncio.TaskGroup() as group:
+            trial = group.create_task(run_trial(plan))
+            group.create_task(stall_again(plan))
+            while not trial.done():
+                await page.state()
+                await asyncio.sleep(0.5)
+        return await page.state()
+    finally:
+        await launcher.stop()
+
+
+@pytest.mark.system
+def test_planted_stalls_give_the_same_figures_everywhere(tmp_path: Path) -> None:
+    run = RunFolder(tmp_path)
+    folder = run.trial("synthetic", 1)
+    live = run_loop(run_watched(run, folder))["outage"]
+
+    raw = read_trial(folder)
+    trial = analyse_trial(raw, parse_scenario(SCENARIO, "stalls.toml"), 1)
+    (outage,) = outages_of(TargetResult("synthetic", None, None, None, [trial]), trial)
+    report = outage.seconds, outage.last_affected_s, outage.longest_stall_s
+
+    cell = Cell("server", "server", "", "pause", begun_s=outage.impact.at_s, ended_s=99)
+    judged = judge(cell, raw.records, ["place_order"], {"place_order": None})
+    spof = judged.operations["place_order"].as_json()
+
+    print(report)
+    assert [spof[key] for key in KEYS] == pytest.approx(report)
+    # The live page does not blame the shop for a load generator that falls behind.
+    lag_s = max(record.lag_ns for record in raw.records) / 1e9
+    assert [live[key] for key in KEYS] == pytest.approx(report, abs=0.01 + 3 * lag_s)
+    stalls_s = FIRST_STALL_S, *LATER_STALLS_S
+    assert outage.seconds >= sum(stall_s - ARRIVAL_GAP_S for stall_s in stalls_s)
+    assert outage.last_affected_s >= sum(stalls_s) + 2 * BETWEEN_S
+    assert max(stalls_s) - ARRIVAL_GAP_S <= outage.longest_stall_s < outage.seconds
