@@ -9,7 +9,7 @@ from signal import SIGKILL
 
 from chandlery.bench.clients.control import Control
 from chandlery.bench.errors import BenchError
-from chandlery.bench.fault_kinds import KIND_BY_NAME
+from chandlery.bench.fault_kinds import KIND_BY_NAME, MACHINE_LOSS
 from chandlery.bench.faults import commands
 from chandlery.bench.faults.cgroups import no_cgroups
 from chandlery.bench.faults.injector import FaultInjector, NotRun
@@ -130,7 +130,8 @@ class FaultSchedule:
         active.is_injected = True
         self._event("done", active.name, fault, method=method)
         if KIND_BY_NAME[fault.kind].takes_down:
-            self._event("dead", active.name, fault, exit=describe_exit(-SIGKILL))
+            how = "silent" if fault.kind == MACHINE_LOSS else describe_exit(-SIGKILL)
+            self._event("dead", active.name, fault, exit=how)
         return active
 
     def _components(self, fault: Fault, name: str) -> tuple[str, ...]:

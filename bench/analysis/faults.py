@@ -29,6 +29,7 @@ from chandlery.bench.analysis.outage import (
     Wait,
     buyer_wait,
     measure_outage,
+    wait_of,
 )
 from chandlery.bench.analysis.statistics import (
     Recovery,
@@ -125,7 +126,9 @@ def _outages(
     steps = {kind.name: kind.steps for kind in scenario.sessions}
     waits: list[list[Wait]] = [[] for _ in faults_s]
     for record in records if faults_s else ():
-        if (wait := buyer_wait(record, steps, limit_s)) is not None:
+        steps_left = steps.get(record.visit, ())[record.step :]
+        wait = buyer_wait(wait_of(record), record.operation, steps_left, limit_s)
+        if wait is not None and not record.is_cut_short:
             decided_s = min(wait.end_s, wait.start_s + limit_s)
             waits[max(0, bisect_right(faults_s, decided_s) - 1)].append(wait)
     return [

@@ -10,7 +10,7 @@ seconds on any one clock.
 
 import math
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import NamedTuple
@@ -126,20 +126,17 @@ def wait_of(record: Record) -> Wait:
 
 
 def buyer_wait(
-    record: Record, steps: Mapping[str, Sequence[str]], limit_s: float
+    wait: Wait, operation: str, steps_left: Sequence[str], limit_s: float
 ) -> Wait | None:
     """Return the wait that an operation adds to the outage of buyers, if any.
 
     Every order counts. An earlier step of a buyer's session counts if it missed the
-    SLO, because the buyers of a stalled shop get stuck before they can order. `steps`
-    holds the operations of each kind of session.
+    SLO, because the buyers of a stalled shop get stuck before they can order.
+    `steps_left` holds the operations that remain in the session.
     """
-    if record.is_cut_short:
-        return None
-    wait = wait_of(record)
-    if record.operation == ORDER:
+    if operation == ORDER:
         return wait
     is_met = wait.succeeded and wait.end_s - wait.start_s <= limit_s
-    if is_met or ORDER not in steps.get(record.visit, ())[record.step :]:
+    if is_met or ORDER not in steps_left:
         return None
     return wait._replace(succeeded=False)

@@ -141,10 +141,12 @@ class FaultInjector:
             return Tool.RELAY
         if site and Scope.SITE not in kind.scopes and Tool.SUPERVISOR not in kind.tools:
             raise NotRun(f"'{name}' is for one component, not for a whole site")
+        reasons = []
         for tool in kind.tools:
             if (reason := self._why_unavailable(tool)) is None:
                 return tool
-        raise NotRun(reason)
+            reasons.append(reason)
+        raise NotRun(reasons[-1])
 
     def _why_unavailable(self, tool: Tool) -> str | None:
         has = self._equipment

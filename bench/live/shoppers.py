@@ -16,26 +16,26 @@ import math
 import time
 from collections import Counter
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
 from statistics import median
 from typing import Any
+
+import orjson
 
 from chandlery.bench.analysis.outage import (
     OutageFigures,
     Wait,
     buyer_wait,
     measure_outage,
-    wait_of,
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import (
     HISTORY,
+    INTERRUPTED,
     NOW,
     NS_PER_S,
-    Record,
-    decode_record,
     read_json,
 )
 
@@ -115,27 +115,29 @@ class Shoppers:
             whole = data[: data.rfind(b"\n") + 1]
             self._offset += len(whole)
             for line in whole.splitlines():
-                self._take(decode_record(line, HISTORY))
+                self._take(orjson.loads(line))
 
-    def _take(self, record: Record) -> None:
-        asked_s, ended_s, is_served = wait_of(record)
-        is_late = record.lag_ns / NS_PER_S > LATE_S
+    def _take(self, record: dict[str, Any]) -> None:
+        sent_s, ended_s = record["sent_ns"] / NS_PER_S, record["final_ns"] / NS_PER_S
+        intended_s = record["intended_ns"] / NS_PER_S
+        is_late = sent_s - intended_s > LATE_S
+        is_served, attempts = record["outcome"] == "ok", record["attempts"]
         if not is_served:
-            if is_late or record.is_cut_short:
+            is_cut_short = attempts and attempts[-1]["error"] == INTERRUPTED
+            if is_late or is_cut_short:
                 return
             self.left += 1
             self.left_in[int(ended_s)] += 1
-        is_purchase = record.operation == BUY
-        self._came += record.step == 0
+        is_purchase = record["operation"] == BUY
+        self._came += record["step"] == 0
         if is_purchase and is_served:
             self.sold += 1
             self.sold_in[int(ended_s)] += 1
-        asked_s = max(asked_s, record.sent_ns / NS_PER_S - ON_TIME_S)
-        who = record.customer
+        asked_s, who = max(intended_s, sent_s - ON_TIME_S), record["customer"]
         self._answers.append(Answer(asked_s, ended_s, is_served, is_purchase, who))
-        if is_late:
-            record = replace(record, intended_ns=record.sent_ns)
-        if (wait := buyer_wait(record, self._steps, self._limit_s)) is not None:
+        steps_left = self._steps.get(record.get("visit", ""), [])[record["step"] :]
+        own = Wait(asked_s if is_late else intended_s, ended_s, is_served)
+        if wait := buyer_wait(own, record["operation"], steps_left, self._limit_s):
             self._waits.append(wait)
 
     @property

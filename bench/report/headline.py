@@ -322,8 +322,10 @@ def last_affected_cell(outage: Outage) -> str | None:
 def fault_conditions(experiments: Sequence[Experiment]) -> str:
     """Describe the load and the number of trials, such as "at 16 orders/s, 1 trial"."""
     by_target = [some for one in experiments for some in one.outages.values()]
-    rate = number(offered_per_s([one.trial for some in by_target for one in some]))
-    return f"at {rate} orders/s, {_trial_count(by_target)}"
+    rates = [
+        o.impact.buyers / max(1.0, o.observed_s) for some in by_target for o in some
+    ]
+    return f"at {number(median(rates), 2)} orders/s, {_trial_count(by_target)}"
 
 
 def _trial_count(by_target: Sequence[Sequence[Outage]]) -> str:

@@ -37,6 +37,7 @@ from chandlery.bench.session import run_loop
 from chandlery.bench.targets.spec import parse_targets
 from chandlery.bench.workload.scenario import (
     Scenario,
+    fault_moments,
     find_scenario,
     load_scenario,
     parse_scenario,
@@ -355,7 +356,7 @@ def test_faults_come_at_the_loads_that_ask_for_them_and_so_often() -> None:
     assert hit == {("half", 1)}
 
 
-def test_standard_kills_each_kind_of_component_alone_and_for_equally_long() -> None:
+def test_standard_fails_each_kind_of_component_alone_and_for_equally_long() -> None:
     cells = fault_cells(STANDARD, parse_targets(STANDARD.targets), 7)
     trials = [(cell.target, cell.scenario(STANDARD)) for cell in cells]
     assert {len(trial.faults) for _, trial in trials} == {1}
@@ -363,8 +364,28 @@ def test_standard_kills_each_kind_of_component_alone_and_for_equally_long() -> N
     roles = {t.faults[0].roles[0] for name, t in trials if name == "redundant"}
     assert roles == {"primary", "standby", "web", "balancer"}
     matched = [name for name, trial in trials if trial.faults[0].detection_s == 20]
-    assert matched == ["redundant", "validators-4"]
+    assert matched == ["redundant", "validators-4"] * 3
     assert not any(cell.with_fault for cell in cells_of(STANDARD, TARGETS, 7))
+
+
+def test_standard_repeats_each_fault_at_three_moments_shared_by_all_targets() -> None:
+    moments: dict[str, dict[str, list[float]]] = {}
+    for cell in fault_cells(STANDARD, parse_targets(STANDARD.targets), 7):
+        (fault,) = cell.scenario(STANDARD).faults
+        assert fault.kind in ("machine-loss", "crash")
+        by_target = moments.setdefault(cell.load.name, {})
+        by_target.setdefault(cell.target, []).extend(
+            fault_moments(fault, f"{cell.seed}/0")
+        )
+    for by_target in moments.values():
+        (shared,) = {tuple(some) for some in by_target.values()}
+        assert len(set(shared)) == 3
+
+
+def test_repeats_without_a_separate_trial_are_refused(tmp_path: Path) -> None:
+    (path := tmp_path / "own.toml").write_text('fault = [{kind = "kill", repeats = 3}]')
+    with pytest.raises(BenchError, match="repeats: needs 'trial'"):
+        load_scenario(path)
 
 
 def test_standard_also_runs_orders_only_and_reads_only() -> None:
@@ -408,8 +429,8 @@ def test_a_quick_run_is_one_trial_a_target_with_the_seed_that_was_asked() -> Non
     assert all(c.seed == 5 and c.with_fault for c in cells)
 
 
-def test_the_standard_size_is_expected_to_end_within_an_hour() -> None:
-    assert expected_minutes(STANDARD, STANDARD.targets) <= 60
+def test_the_standard_size_is_expected_to_end_within_90_minutes() -> None:
+    assert expected_minutes(STANDARD, STANDARD.targets) <= 90
 
 
 @pytest.mark.parametrize("name", ["standard", "world", "holiday"])
@@ -438,10 +459,10 @@ def test_the_default_sweep_is_short_whatever_the_capacity(capacity: float) -> No
     assert sum(probe.phases.load_s for probe in probes) < 55
 
 
-def test_the_default_observes_one_kill_for_equally_long_on_every_target() -> None:
+def test_the_default_observes_one_loss_for_equally_long_on_every_target() -> None:
     trials = [cell.scenario(QUICK) for cell in cells_of(QUICK, QUICK.targets, 1)]
     assert [[fault.kind for fault in trial.faults] for trial in trials] == [
-        ["kill"]
+        ["machine-loss"]
     ] * 3
     assert len({trial.phases for trial in trials}) == 1
 

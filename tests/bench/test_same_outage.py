@@ -13,7 +13,7 @@ from chandlery.bench.analysis.spof import SLO_MS, Cell
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.clients.control import Control
 from chandlery.bench.live.server import WatchedTarget
-from chandlery.bench.results.folder import EVENTS, RunFolder, read_lines, read_trial
+from chandlery.bench.results.folder import RunFolder, read_trial
 from chandlery.bench.session import run_loop
 from chandlery.bench.spof import judge
 from chandlery.bench.targets.launch import Launcher
@@ -43,10 +43,11 @@ def test_spof_judges_by_the_slo_of_its_own_load() -> None:
 
 async def stall_again(plan: TrialPlan) -> None:
     """Once the scenario's pause has ended, plant stalls that it knows nothing of."""
-    while not any(e["event"] == "running" for e in read_lines(plan.folder / EVENTS)):  # noqa: ASYNC110
-        await asyncio.sleep(0.1)
     descriptor = plan.running.descriptor
     control = Control(descriptor.control)
+    for wanted in ("paused", "running"):
+        while (await control.components(sampled=False))[0].state != wanted:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
     for stall_s in LATER_STALLS_S:
         await asyncio.sleep(BETWEEN_S)
         await control.pause(descriptor.components[0].name)

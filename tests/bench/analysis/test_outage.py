@@ -6,7 +6,6 @@ from random import Random
 import pytest
 
 from chandlery.bench.analysis.outage import Wait, buyer_wait, measure_outage
-from tests.bench.made_run import attempted
 
 LIMIT_S = 1.0
 
@@ -75,17 +74,15 @@ def test_the_outage_covers_every_affected_wait_in_any_order(seed: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("visit", "step", "ended_s", "expected"),
+    ("steps_left", "ended_s", "expected"),
     [
-        ("buyer", 0, 5.0, Wait(1.0, 5.0, False)),
-        ("buyer", 0, 1.5, None),
-        ("buyer", 2, 5.0, None),
-        ("browser", 0, 5.0, None),
+        (["browse", "place_order"], 5.0, Wait(1.0, 5.0, False)),
+        (["browse", "place_order"], 1.5, None),
+        (["browse", "track"], 5.0, None),
     ],
 )
 def test_a_read_counts_only_if_it_is_slow_and_precedes_an_order(
-    visit: str, step: int, ended_s: float, expected: Wait | None
+    steps_left: list[str], ended_s: float, expected: Wait | None
 ) -> None:
-    steps = {"buyer": ["browse", "place_order", "browse"], "browser": ["browse"]}
-    record = attempted("browse", 1.0, ended_s, visit=visit, step=step)
-    assert buyer_wait(record, steps, LIMIT_S) == expected
+    read = Wait(1.0, ended_s, True)
+    assert buyer_wait(read, "browse", steps_left, LIMIT_S) == expected
