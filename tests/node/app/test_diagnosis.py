@@ -187,6 +187,13 @@ def test_a_fault_is_told_with_its_next_step(name: str) -> None:
     assert mentions("\n".join(diagnose(status)), *words)
 
 
+def test_a_node_behind_pruned_peers_asks_for_a_snapshot_and_blames_nobody() -> None:
+    syncing = {"currentBlock": "0x9", "highestBlock": hex(701)}
+    status = standing(rows={"0xbb": GONE}, syncing=syncing) | {"needs_snapshot": True}
+    [sentence] = diagnose(status)
+    assert mentions(sentence, "9 of 701", "pruned block 10", "chandlery restore")
+
+
 def test_a_stall_comes_before_the_validators_that_cause_it() -> None:
     stall, missing = findings(FAULTS["no quorum"][0])
     assert stall.subject == STALL

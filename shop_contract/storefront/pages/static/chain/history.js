@@ -10,6 +10,7 @@ import { HistoryPruned, topicOf, wordOf } from "./contract.js";
 import { check } from "./trie.js";
 
 const MAX_KEPT = 500; // Cached proofs, which never become outdated.
+const OTHERS_MS = 3_000; // How long other nodes have to supply a history that one has pruned.
 const UNKNOWN_METHOD = -32601;
 
 export class History {
@@ -28,22 +29,25 @@ export class History {
   // The steps [{log, block, time, hash, proof}], oldest first. They must reach the order's proven
   // status, which exposes a node that omits the last one. If no node has all steps because they
   // are pruned, this throws HistoryPruned with the remaining `steps`, which may be none.
-  async of({ id, status }) {
+  // With `isOptional`, a silent node delays that by at most OTHERS_MS.
+  async of({ id, status }, { isOptional = false } = {}) {
     const topics = [[topicOf("OrderPlaced"), topicOf("OrderMoved")], wordOf(id)];
     const isPlaced = (logs) => logs.some((log) => log.topics[0] === topicOf("OrderPlaced"));
-    let pruned = null;
+    let [pruned, giveUp] = [null, () => {}];
+    const timeout = new Promise((_, reject) => (giveUp = reject));
     const search = async (ask) => {
       const logs = await this.#contract.logsBack(ask, topics, isPlaced).catch(async (error) => {
         if (!(error instanceof HistoryPruned)) throw error;
         const steps = await this.#stepsUpTo(status, ask, error.logs, topics);
         if (!pruned || steps.length > pruned.steps.length) pruned = Object.assign(error, { steps });
+        if (isOptional) setTimeout(giveUp, OTHERS_MS);
         throw error; // Another node may have kept more.
       });
       const steps = await this.#stepsUpTo(status, ask, logs, topics);
       check(steps.length, "a step of the order is missing");
       return steps;
     };
-    return this.#contract.rpc.first(search).catch((error) => Promise.reject(pruned ?? error));
+    return Promise.race([this.#contract.rpc.first(search), timeout]).catch((error) => Promise.reject(pruned ?? error));
   }
 
   // The steps in `logs` up to the one that reached `status`; none if that step is missing.

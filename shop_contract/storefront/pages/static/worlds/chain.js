@@ -299,7 +299,7 @@ export class ChainWorld {
   // first steps, the order's own record stands in for them, marked with `isPruned`.
   async steps(order) {
     try {
-      return (await this.history.of(order)).flatMap(shownSteps);
+      return (await this.history.of(order, { isOptional: true })).flatMap(shownSteps);
     } catch (error) {
       if (!(error instanceof HistoryPruned)) throw error;
       const first = ["placed", "paid"].map((status) => ({ status, at: order.placedAt, isPruned: true }));
