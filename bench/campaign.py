@@ -3,7 +3,8 @@
 Each trial uses a freshly started target, and the trials of different targets are
 interleaved. Afterwards each target gets a load sweep: a series of short measurements
 ("probes") at different rates, which finds its maximum sustained throughput. The sweeps
-run first if a trial's load is defined as a fraction of that maximum.
+run first if a trial's load is defined as a fraction of that maximum. During a probe,
+each server is held to the run's CPU allowance.
 
 An INVALID trial is repeated as often as the scenario and the time budget allow, and its
 samples are kept. A target that cannot be started is recorded as missing, with its
@@ -22,7 +23,13 @@ import shutil
 import signal
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import (
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from shlex import quote
@@ -31,21 +38,24 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from chandlery.bench.analysis.run import (
+from chandlery.bench.analysis.run import SWEEP_FINISHED, analyse_target
+from chandlery.bench.analysis.sweep import (
     ProbeResult,
-    analyse_target,
     judge_probe,
     knee_of,
-    next_rate,
+    rate_after,
     settled_rates,
 )
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
+from chandlery.bench.capacity.allowance import CpuLimiter
 from chandlery.bench.cli import Terminal
 from chandlery.bench.cluster.launch import Cluster, ClusterLauncher
 from chandlery.bench.errors import BenchError, StorageError
 from chandlery.bench.fault_kinds import CGROUP_KINDS
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.report.headline import trial_line
+from chandlery.bench.report.throughput import sweep_line
+from chandlery.bench.results.allowance import SERVER_CORES, allowance_of
 from chandlery.bench.results.descriptor import DETECTION
 from chandlery.bench.results.folder import (
     ELSEWHERE,
@@ -193,26 +203,18 @@ def probe_seed(seed: int, number: int) -> int:
     return seed + KNEE_SEED + number
 
 
-def rate_after(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | None:
-    """Return the next rate for the load sweep to try, or None if it is finished."""
-    assert scenario.knee is not None, "the scenario was checked when it was read"
-    # Measure a rate once more if it met the SLO but the backlog of requests grew. A
-    # single short stall near the end of a measurement can cause such growth.
-    rates = [probe.sessions_per_s for probe in probes]
-    if probes and probes[-1].missed_only_by_backlog and rates.count(rates[-1]) == 1:
-        return rates[-1]
-    return next_rate(scenario.knee, settled_rates(probes, scenario.knee.repeats))
-
-
 async def run_probe(whole: TrialPlan, rate: float, number: int) -> ProbeResult:
     """Run one measurement of the load sweep at `rate`, and judge whether the rate was
     sustained. `whole` supplies the run's scenario and seed.
     """
+    facts = {"load_name": LOAD_NAME_OF_KNEE, "sessions_per_s": rate}
+    if whole.limiter is not None:
+        facts[SERVER_CORES] = whole.limiter.cores
     probe = replace(
         whole,
         scenario=probe_scenario(whole.scenario, rate),
         seed=probe_seed(whole.seed, number),
-        facts={"load_name": LOAD_NAME_OF_KNEE, "sessions_per_s": rate},
+        facts=facts,
         is_probe=True,
     )
     await run_trial(probe)
@@ -238,13 +240,10 @@ class TimeEstimate:
         """Estimate the seconds of one target's load sweep; 0 if there is no sweep."""
         if (knee := scenario.knee) is None:
             return 0.0
-        rates = {
-            min(knee.start_sessions_per_s * knee.factor**step, knee.sessions_per_s_max)
-            for step in range(min(PROBES_EXPECTED, knee.probes_max))
-        }
-        once_s = sum(probe_scenario(scenario, r).phases.load_s + DRAIN_S for r in rates)
+        probe = probe_scenario(scenario, knee.start_sessions_per_s)
+        probes = min(PROBES_EXPECTED, knee.probes_max) + knee.repeats // 2
         start_s = 0.0 if knee.after_trial else OVERHEAD_S / 2
-        return start_s + once_s * (knee.repeats // 2 + 1)
+        return start_s + probes * (probe.phases.load_s + DRAIN_S)
 
 
 def expected_minutes(scenario: Scenario, targets: Sequence[str]) -> int:
@@ -428,6 +427,7 @@ class Campaign:
         self._began_s = time.monotonic()
         self._spent_before_s = float(manifest["spent_s"])
         self._pace = TimeEstimate()
+        self._allowance = allowance_of(manifest)
         self._swept: set[str] = set()
         self._targets = {s.name: read_target(folder, s, scenario) for s in specs}
         self._cells = cells_of(scenario, list(self._targets), int(manifest["seed"]))
@@ -517,7 +517,7 @@ class Campaign:
             # throughput, so that value must not change.
             return
         if rate_after(self._scenario, state.probes) is None:
-            state.facts["knee_sessions_per_s"] = knee_of(settled_rates(state.probes))
+            self._finish_sweep(state)
             return
         # Wait for any background package installation to finish. It would otherwise
         # keep running and distort the throughput measurements.
@@ -531,13 +531,24 @@ class Campaign:
         except (BenchError, OSError) as error:
             await self._check_workers()
             self._note_failure(state, str(error))
-        knee = knee_of(settled_rates(state.probes))
-        state.facts["knee_sessions_per_s"] = knee
-        save_target(self._folder, state)
 
     async def _sweep(self, state: TargetState, running: Running) -> None:
-        while (rate := rate_after(self._scenario, state.probes)) is not None:
-            await self._probe(state, running, rate)
+        state.facts[SWEEP_FINISHED] = False
+        save_target(self._folder, state)
+        with ExitStack() as stack:
+            limiter = None
+            if self._allowance.method:
+                size = state.spec.size
+                limiter = stack.enter_context(CpuLimiter(self._allowance, size))
+            while (rate := rate_after(self._scenario, state.probes)) is not None:
+                await self._probe(state, running, rate, limiter)
+        self._finish_sweep(state)
+        self._terminal.say(sweep_line(self._scenario, state.probes))
+
+    def _finish_sweep(self, state: TargetState) -> None:
+        state.facts["knee_sessions_per_s"] = knee_of(settled_rates(state.probes))
+        state.facts[SWEEP_FINISHED] = True
+        save_target(self._folder, state)
 
     def _sweeps_after(self, cell: Cell, result: TrialResult) -> bool:
         """Return whether to run the load sweep right after this trial, without
@@ -550,7 +561,13 @@ class Campaign:
         is_separate = cell.load.name in self._scenario.fault_trials
         return result.is_valid and result.passes and not is_separate
 
-    async def _probe(self, state: TargetState, running: Running, rate: float) -> None:
+    async def _probe(
+        self,
+        state: TargetState,
+        running: Running,
+        rate: float,
+        limiter: CpuLimiter | None,
+    ) -> None:
         state.last_probe += 1
         whole = TrialPlan(
             self._scenario,
@@ -559,11 +576,12 @@ class Campaign:
             self._folder.probe(state.spec.name, state.last_probe),
             self._terminal,
             pool=self.pool,
+            limiter=limiter,
         )
         async with self._measurement(whole.folder):
             probe = await run_probe(whole, rate, state.last_probe)
         state.probes.append(probe)
-        self._terminal.say(state.probes[-1].verdict)
+        self._terminal.note(probe.verdict)
 
     # The trials
 
@@ -662,13 +680,13 @@ class Campaign:
         cuts_links = any(
             f.kind in CGROUP_KINDS and not f.inject for f in self._scenario.faults
         )
-        sites = self._scenario.sites
+        sites, cores = self._scenario.sites, self._allowance.cores or None
         spec = _spec_for(state.spec, faults) or state.spec
         declared = with_declared(spec, self._scenario.externals)
         launcher = (
             ClusterLauncher(self.cluster, spec, state.spec.name, log_folder, cuts_links)
             if self.cluster is not None and not spec.is_remote
-            else make_launcher(declared, log_folder, kinds, cuts_links, sites)
+            else make_launcher(declared, log_folder, kinds, cuts_links, sites, cores)
         )
         self._terminal("starting")
         self._started = state.spec.name
@@ -685,7 +703,7 @@ class Campaign:
             state.facts["descriptor"] = described
             state.facts.setdefault("start_s", start_s)
             save_target(self._folder, state)
-            self._terminal.say(f"ready after {start_s:.1f} s")
+            self._terminal.note(f"ready after {start_s:.1f} s")
             yield running
         except asyncio.CancelledError:
             if not spec.is_remote:

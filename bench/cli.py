@@ -10,6 +10,7 @@ measured.
 """
 
 import argparse
+import shutil
 import sys
 import time
 from collections.abc import Callable
@@ -447,13 +448,14 @@ def configure_faults(parser: argparse.ArgumentParser) -> None:
 
 PLAIN_PERIOD_S = 10.0
 WIDTH = 78
+BAR_WIDTH = 16
 
 
 class Terminal:
     """Prints progress to standard error, which leaves standard output for results.
 
-    On a terminal, one status line is updated in place. If the output is redirected, a
-    new line is printed occasionally.
+    On a terminal, one status line is updated in place. It has a progress bar once
+    `done_s` is set. If the output is redirected, a new line is printed occasionally.
 
         terminal = Terminal()
         terminal("trial 3 of 18")  # replaces the status line
@@ -473,27 +475,45 @@ class Terminal:
         """Replace the status line with `text`. If the output is not a terminal, print
         at most one line every PLAIN_PERIOD_S seconds instead.
         """
-        line = f"{self._head()}{text}"
         if self._is_terminal:
-            self._stream.write("\r" + line[:WIDTH].ljust(WIDTH))
-            self._stream.flush()
+            self._rewrite(f"{self._head(self._bar())}{text}")
             return
         now_s = time.monotonic()
         if now_s - self._last_plain_s >= PLAIN_PERIOD_S:
             self._last_plain_s = now_s
-            print(line, file=self._stream, flush=True)
+            self.say(text)
+
+    def note(self, text: str) -> None:
+        """Report a step that is not a result. A terminal shows it in the status line,
+        and redirected output always gets a line.
+        """
+        (self if self._is_terminal else self.say)(text)
 
     def say(self, text: str) -> None:
         """Print a permanent line."""
         if self._is_terminal:
-            self._stream.write("\r" + " " * WIDTH + "\r")
+            self._rewrite("")
+            self._stream.write("\r")
         print(f"{self._head()}{text}", file=self._stream, flush=True)
 
-    def _head(self) -> str:
+    def _rewrite(self, line: str) -> None:
+        width = shutil.get_terminal_size((WIDTH + 1, 0)).columns - 1
+        self._stream.write("\r" + line[:width].ljust(width))
+        self._stream.flush()
+
+    def _bar(self) -> str:
+        """Return a bar that shows the elapsed fraction of the expected duration."""
+        if not self.prefix or self.done_s is None:
+            return ""
+        elapsed_s = time.monotonic() - self._began_s
+        share = elapsed_s / max(self.done_s - self._began_s, elapsed_s, 1.0)
+        return f"|{'#' * min(BAR_WIDTH - 1, int(share * BAR_WIDTH)):-<{BAR_WIDTH}}| "
+
+    def _head(self, bar: str = "") -> str:
         """Return a line's prefix: elapsed time, remaining time and current activity."""
         now_s = time.monotonic()
         elapsed_s = int(now_s - self._began_s)
-        head = f"[{elapsed_s // 60}:{elapsed_s % 60:02d}] "
+        head = f"[{elapsed_s // 60}:{elapsed_s % 60:02d}] {bar}"
         if self.prefix and self.done_s is not None:
             head += f"{max(1, round((self.done_s - now_s) / 60))} min left, "
         return head + self.prefix

@@ -10,7 +10,7 @@ import dataclasses
 import signal
 import sys
 import time
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, nullcontext
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -23,6 +23,7 @@ from chandlery.bench.campaign import (
     fault_cells,
     how_to_go_on,
 )
+from chandlery.bench.capacity.allowance import plan_allowance
 from chandlery.bench.cli import DEFAULT_SCENARIO, Terminal
 from chandlery.bench.clients.chain import read_funders
 from chandlery.bench.cluster import placing
@@ -35,6 +36,7 @@ from chandlery.bench.errors import (
     StorageError,
     nearest,
     reading,
+    shown,
 )
 from chandlery.bench.faults.commands import (
     command_errors,
@@ -50,7 +52,9 @@ from chandlery.bench.load.workers import (
     restored_settings,
     worker_settings,
 )
-from chandlery.bench.results.descriptor import ROLES, STANDBY, ComponentRoles
+from chandlery.bench.report.throughput import allowance_sentence
+from chandlery.bench.results.allowance import ALLOWANCE, Allowance, allowance_of
+from chandlery.bench.results.descriptor import PRIMARY, ROLES, STANDBY, ComponentRoles
 from chandlery.bench.results.folder import (
     MANIFEST,
     RunFolder,
@@ -82,6 +86,7 @@ from chandlery.bench.targets.spec import (
 )
 from chandlery.bench.workload.scenario import (
     FAULTS_OF_VALIDATORS,
+    GENERATOR,
     SEED_MAX,
     Fault,
     Scenario,
@@ -337,6 +342,10 @@ async def run_all(
     specs = with_accounts(parse_targets(tuple(request.targets)), request.accounts)
     manifest = new_manifest(request.scenario, specs, request.seed, folder)
     manifest["accounts"] = request.accounts
+    if request.scenario.knee is not None:
+        allowance = allowance_for(request.scenario, specs, request.cluster is not None)
+        manifest[ALLOWANCE] = asdict(allowance)
+        terminal.say(allowance_sentence(allowance))
     page = shown_live(folder.path, terminal) if request.is_live else nullcontext()
     async with page:
         terminal("calibrating the load generator")
@@ -345,6 +354,42 @@ async def run_all(
         campaign.beside = BackgroundInstall(request.beside)
         await _complete(campaign, request.crew, manifest, request.cluster)
     return folder
+
+
+def _servers_max(specs: Sequence[TargetSpec]) -> int:
+    """Return the number of standard-size servers in the largest target."""
+    return max(
+        len(components_of(spec).keys() - {PRIMARY}) * spec.size for spec in specs
+    )
+
+
+def allowance_for(
+    scenario: Scenario, specs: Sequence[TargetSpec], is_cluster: bool
+) -> Allowance:
+    """Choose the CPU allowance that every server of a run gets in the load sweep."""
+    cores = scenario.knee.server_cores if scenario.knee else 0
+    if is_cluster:
+        return Allowance(reason="the servers ran on the hosts of a cluster")
+    if any(spec.is_remote for spec in specs):
+        return Allowance(reason="the servers of an external target cannot be limited")
+    if cores == 0:
+        return Allowance(reason="the scenario lets the servers share the machine")
+    if any(load.of_knee for load in scenario.loads):
+        return Allowance(reason="a load with of_knee needs a sweep without a limit")
+    return plan_allowance(_servers_max(specs), cores)
+
+
+def check_allowance(begun: Allowance, specs: Sequence[TargetSpec]) -> None:
+    """Raise BenchError if a resumed run cannot give its servers the same allowance."""
+    if not begun.method:
+        return
+    now = plan_allowance(_servers_max(specs), begun.cores)
+    if now.method != begun.method:
+        raise BenchError(
+            f"this run gave each server {begun.cores:g} cores by {begun.method}, which "
+            f"is not possible now ({now.reason or 'the machine has changed'}): resume "
+            "as the same user on the same machine, or begin a new run"
+        )
 
 
 async def resume(
@@ -365,6 +410,7 @@ async def resume(
     if settings is not None and settings.is_cluster:
         plan = await preflight(settings, scenario, specs, terminal)
         plan.check_is_same(manifest["cluster"])
+    check_allowance(allowance_of(manifest), specs)
     terminal.say("reading what was measured")
     campaign = Campaign(scenario, specs, folder, manifest, terminal)
     async with shown_live(folder.path, terminal):
@@ -429,8 +475,8 @@ def without_secrets(scenario: Scenario, specs: list[TargetSpec]) -> Scenario:
     source = scenario.source
     for spec in specs:
         source = source.replace(spec.text, spec.shown)
-    shown = {spec.text: spec.shown for spec in specs}
-    targets = tuple(shown.get(text, text) for text in scenario.targets)
+    safe = {spec.text: spec.shown for spec in specs}
+    targets = tuple(safe.get(text, text) for text in scenario.targets)
     return dataclasses.replace(scenario, source=source, targets=targets)
 
 
@@ -518,7 +564,31 @@ def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[
         external = [spec.name for spec in specs if spec.is_remote]
         problems.lines += command_errors(scenario, external, where)
     faults = _fault_problems(scenario, specs, where, is_whole).lines
-    return [*problems.lines, *faults, *placing.errors_of(scenario.hosts or (), where)]
+    placed = [*placing.errors_of(scenario.hosts or (), where)]
+    if is_whole and not placed:
+        placed += _unmatched_names(scenario, specs, where)
+    return [*problems.lines, *faults, *placed]
+
+
+def _unmatched_names(
+    scenario: Scenario, specs: Sequence[TargetSpec], where: str
+) -> Iterator[str]:
+    """Yield an error for each name in a `holds` list that is no component or role. The
+    scenario's own targets count too, so that `--target` can select some of them.
+    """
+    own = [parse_target(text) for text in scenario.targets if is_started_here(text)]
+    parts = [part for spec in (*specs, *own) for part in components_of(spec).items()]
+    known = {name for part in parts for name in part} - {PRIMARY}
+    tables = [("site", number, one.holds) for number, one in enumerate(scenario.sites)]
+    tables += [("host", n, one.holds) for n, one in enumerate(scenario.hosts or ())]
+    for table, number, holds in tables:
+        for name in holds:
+            if name not in known and (table, name) != ("host", GENERATOR):
+                yield (
+                    f"{where}.{table}[{number}].holds: no target has a component or "
+                    f"role {shown(name)}; there are {', '.join(sorted(known))}"
+                    f"{nearest(name, known)}"
+                )
 
 
 def check_faults(scenario: Scenario, specs: Sequence[TargetSpec], where: str) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from chandlery.bench.analysis.cost import (
     COST_FILE,
+    PROJECTION,
     CostResult,
     Usage,
     as_json,
@@ -67,7 +68,7 @@ def run(arguments: argparse.Namespace) -> int:
     else:
         for result in results:
             print("\n".join(["", *lines(result, prices)]))
-        print(f"\nwritten to {(folder / COST_FILE).resolve()}")
+        print(f"\n{PROJECTION}\nwritten to {(folder / COST_FILE).resolve()}")
     whole = all(result.demand is not None for result in results)
     return Exit.OK if whole else Exit.INVALID_MEASUREMENT
 

@@ -51,6 +51,7 @@ from chandlery.bench.report.figures import figures_of
 from chandlery.bench.report.page import publish as publish_page
 from chandlery.bench.report.page import summary_lines, write_page
 from chandlery.bench.report.ratios import FINDINGS
+from chandlery.bench.results.allowance import ALLOWANCE
 from chandlery.bench.results.folder import RunFolder, write_json
 
 
@@ -232,7 +233,7 @@ def conditions(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
     if a.get("scenario_source") != b.get("scenario_source"):
         lines += _fields("scenario", a.get("scenario", {}), b.get("scenario", {}))
         lines = lines or ["scenario: the same settings in another text"]
-    for name in ("seed", "targets"):
+    for name in ("seed", "targets", ALLOWANCE):
         if a.get(name) != b.get(name):
             lines.append(f"{name}: {a.get(name)} and {b.get(name)}")
     lines += _fields("package", a.get("packages", {}), b.get("packages", {}))
@@ -310,8 +311,10 @@ def _measured(result: RunResult, target: TargetResult) -> Condition:
         detail = target.missing
     elif lacking:
         detail = f"no valid trial at: {', '.join(lacking)}"
-    name = f"{target.name} measured"
-    return Condition(name, not lacking, detail, Exit.INVALID_MEASUREMENT)
+    elif target.is_sweep_aborted:
+        detail = "the load sweep was aborted"
+    name, holds = f"{target.name} measured", not (lacking or target.is_sweep_aborted)
+    return Condition(name, holds, detail, Exit.INVALID_MEASUREMENT)
 
 
 def _checked(target: TargetResult) -> Condition:

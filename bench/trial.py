@@ -12,13 +12,14 @@ import asyncio
 import hashlib
 import secrets
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from time import monotonic
 from typing import Any
 from urllib.parse import urlsplit
 
+from chandlery.bench.capacity.allowance import CpuLimiter
 from chandlery.bench.clients.control import (
     Control,
     ControlError,
@@ -89,6 +90,7 @@ class TrialPlan:
     `is_probe` marks a short measurement of the search for the maximum throughput. Such
     a measurement stops once it has missed the SLO, and its stored orders are not
     checked. The workers in `pool` generate the load; without a pool, this process does.
+    `limiter` holds the target's servers to their CPU allowance during the load.
     """
 
     scenario: Scenario
@@ -99,6 +101,7 @@ class TrialPlan:
     facts: Mapping[str, Any] = field(default_factory=dict)
     is_probe: bool = False
     pool: WorkerPool | None = None
+    limiter: CpuLimiter | None = None
 
     @property
     def has_lost_a_worker(self) -> bool:
@@ -154,7 +157,8 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
             plan.running.distances.spread()
             await asyncio.sleep(SETTLE_S)
         _silence(plan)  # Only silence during the load matters.
-        report, given_up_s = await _under_load(plan, session, visits, load)
+        with await _limits(plan, session):
+            report, given_up_s = await _under_load(plan, session, visits, load)
         silence = _silence(plan)
     finally:
         await load.finish()
@@ -176,6 +180,13 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
     }
     whole = {**known, "audit_error": audit_error, **report.facts, **facts}
     write_json(folder / WHOLE, whole)
+
+
+async def _limits(plan: TrialPlan, session: Session) -> AbstractContextManager[None]:
+    """Return the context in which the servers are held to their CPU allowance."""
+    if plan.limiter is None or (control := session.control()) is None:
+        return nullcontext()
+    return plan.limiter.limited({c.name: c.pids for c in await control.components()})
 
 
 def _silence(plan: TrialPlan) -> dict[str, float]:

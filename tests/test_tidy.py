@@ -59,6 +59,7 @@ BENCH_ROOMS = {
     "workload": 2,
     "clients": 3,
     "analysis": 4,
+    "capacity": 5,
     "load": 5,
     "report": 5,
     "faults": 6,

@@ -32,9 +32,14 @@ from pathlib import Path
 
 import psutil
 
-from chandlery.bench.analysis.run import ProbeResult, knee_of, settled_rates
+from chandlery.bench.analysis.sweep import (
+    ProbeResult,
+    knee_of,
+    rate_after,
+    settled_rates,
+)
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.campaign import rate_after, run_probe
+from chandlery.bench.campaign import run_probe
 from chandlery.bench.cli import Terminal
 from chandlery.bench.clients.control import Control
 from chandlery.bench.results.folder import NS_PER_S, RawTrial, read_trial

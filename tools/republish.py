@@ -36,7 +36,6 @@ from chandlery.bench.report.headline import (
     median_cell,
     offered_per_s,
     outage_cell,
-    throughput_cell,
 )
 from chandlery.bench.report.limits import limits_of
 from chandlery.bench.report.page import (
@@ -47,6 +46,7 @@ from chandlery.bench.report.page import (
     release_of,
 )
 from chandlery.bench.report.sections import QUESTION, count_cell, repetition_of
+from chandlery.bench.report.throughput import allowance_sentence, throughput_cell
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.folder import RunFolder, read_json
 
@@ -185,9 +185,10 @@ def _conditions(run: RunResult) -> str:
     slo = run.scenario.sweep_objective
     release = release_of(run.manifest)
     sentences = (
-        "Throughput is the highest tested rate at which orders and reads had a "
-        f"{quantile_name(slo.order_quantile)} latency within "
-        f"{milliseconds(slo.order_latency_ms)} and the backlog did not grow.",
+        "Throughput ranges from the highest tested rate at which orders and reads had "
+        f"a {quantile_name(slo.order_quantile)} latency within "
+        f"{milliseconds(slo.order_latency_ms)} to the first rate that missed it.",
+        allowance_sentence(run.allowance),
         f"Latencies are medians over trials at {number(offered_per_s(trials))} "
         "orders/s, with confidence intervals in brackets."
         if trials

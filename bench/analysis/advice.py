@@ -262,6 +262,7 @@ def standing_of(result: RunResult, target: TargetResult) -> Standing:
     descriptor = target.descriptor
     trials = target.at(result.load_names[0])
     hit = [t for t in target.with_faults if any(f.not_run is None for f in t.faults)]
+    latencies_ms = values_of(trials, BY_NAME["order_latency_ms_p50"])
     return Standing(
         name=target.name,
         is_chain=is_chain(result, target),
@@ -269,7 +270,7 @@ def standing_of(result: RunResult, target: TargetResult) -> Standing:
         is_verified=any(is_verified(trial) for trial in trials),
         unfit=unfit_of(result, target),
         death=death_of(result, target),
-        waits_ms=tuple(values_of(trials, BY_NAME["order_latency_ms_p50"])),
+        waits_ms=() if result.is_crowded(result.load_names[0]) else tuple(latencies_ms),
         cpu_ms=tuple(values_of(trials, BY_NAME["cpu_ms_per_order"])),
         is_death_invalid=bool(hit) and not any(trial.is_valid for trial in hit),
         is_trust_unknown=descriptor is not None and is_trust_unknown(descriptor),

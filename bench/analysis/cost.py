@@ -1,4 +1,4 @@
-"""Computes the resource demand, throughput bounds and price of an order.
+"""Computes the resource demand and the price of an order.
 
 Each target is measured under load and idle (running without customers). Idle targets
 still use resources: a chain makes blocks, and a database cluster renews its leader
@@ -8,15 +8,13 @@ lease. A component's service demand D is the CPU time that each order adds:
 
 The resources used by all operations, including reads, are attributed to the orders.
 
-Let r be a component's idle CPU seconds per second. On a machine of its own with `cores`
-cores, the component can serve at most (cores - r) / D orders per second. The lowest
-such value bounds the target's throughput. If all components share one machine, the sums
-of r and D apply. These upper bounds ignore queueing, contention, disk and network.
+This demand holds only at the measured load, because both backends batch their work as
+the load grows. The module `projection` therefore derives capacity from a load sweep.
 
 Prices come from a list that users can edit, which is stored in the run's `cost.json`.
 
 Source: Denning and Buzen, "The Operational Analysis of Queueing Network Models", 1978
-(service demand law, bottleneck bound).
+(service demand law).
 """
 
 from collections.abc import Mapping, Sequence
@@ -110,7 +108,9 @@ def parse_prices(text: str, where: str) -> Prices:
     table = Fields(hours, f"{where}.machine_hour")
     machine_hour = {str(role): table.number(str(role)) for role in hours}
     used = fields.inner("used").record(_Used)
-    cores = fields.inner("machine").record(_Machine).cores
+    # The table [machine] is retired, but is still accepted.
+    has_machine = fields.has("machine")
+    cores = fields.inner("machine").record(_Machine).cores if has_machine else 2
     currency = fields.text("currency")
     fields.finish()
     sent, written = used.gigabyte_sent, used.gigabyte_written
@@ -119,7 +119,6 @@ def parse_prices(text: str, where: str) -> Prices:
 
 GIGABYTE = 1e9
 HOUR_S = 3600.0
-DAY_S = 86_400.0
 DAILY_ORDERS = (1_000, 100_000)
 
 
@@ -239,47 +238,19 @@ def demand_of(
 
 
 @dataclass(frozen=True, slots=True)
-class Bound:
-    """A projected maximum of orders per second, and the bottleneck component."""
-
-    orders_per_s: float
-    component: str
-
-
-def bound_apart(demand: Demand, cores: int) -> Bound | None:
-    """Return the throughput bound if every component has its own machine."""
-    bounds = [
-        Bound(max(0.0, cores - c.rest_cpu_share) / c.demand_s, c.name)
-        for c in demand.components
-        if c.demand_s > 0
-    ]
-    return min(bounds, key=lambda bound: bound.orders_per_s, default=None)
-
-
-def bound_together(demand: Demand, cores: int) -> float | None:
-    """Return the throughput bound if all components share `cores` cores and the load
-    generator runs elsewhere.
-    """
-    taken = sum(c.demand_s for c in demand.components)
-    rest = sum(c.rest_cpu_share for c in demand.components)
-    return max(0.0, cores - rest) / taken if taken > 0 else None
-
-
-@dataclass(frozen=True, slots=True)
 class Price:
     """The cost of one order, in the price list's currency.
 
     `used` is the cost of the resources consumed. `without` names the resources that
     were not measured and are missing from `used`. `by_day` maps a number of orders per
-    day to the cost per order on machines rented by the hour. Its value is None if one
-    machine per component could not serve that many orders.
+    day to the cost per order on machines rented by the hour.
     """
 
     machines_per_hour: float
     used: float
     without: tuple[str, ...]
     at_measured_rate: float
-    by_day: dict[int, float | None]
+    by_day: dict[int, float]
 
 
 def price_of(demand: Demand, prices: Prices) -> Price:
@@ -296,11 +267,7 @@ def price_of(demand: Demand, prices: Prices) -> Price:
     used = (cpu_s or 0.0) / HOUR_S * prices.core_hour
     used += (written or 0.0) / GIGABYTE * prices.gigabyte_written
     used += (sent or 0.0) / GIGABYTE * prices.gigabyte_sent
-    bound = bound_apart(demand, prices.cores)
-    by_day: dict[int, float | None] = {}
-    for orders in DAILY_ORDERS:
-        carried = bound is None or orders / DAY_S <= bound.orders_per_s
-        by_day[orders] = per_hour * 24 / orders if carried else None
+    by_day = {orders: per_hour * 24 / orders for orders in DAILY_ORDERS}
     return Price(
         per_hour,
         used,
@@ -363,13 +330,10 @@ MEANING = (
     "uses at rest; n/a was not measured."
 )
 SOURCE = (
-    "By an example price list, unless one was given. By the hour is a projection: a "
-    "machine for each component, as long as its CPU can carry so many orders."
+    "By an example price list, unless one was given. The price by the hour assumes one "
+    "machine for each component."
 )
-PROJECTION = (
-    "Bounds are projections: upper bounds from service demands (cores less what rest "
-    "takes, divided by the CPU seconds that an order adds), reached by no real system."
-)
+PROJECTION = "For a projection of capacity, run: chandlery compare --scenario scaling"
 
 
 def lines(result: CostResult, prices: Prices) -> list[str]:
@@ -414,7 +378,7 @@ def price_blocks(run_folder: Path) -> list[Block]:
             [
                 *(result.target, number(price.machines_per_hour)),
                 number(price.used * 1000) + without,
-                *("too many" if e is None else number(e * 1000) for e in by_day),
+                *(number(each * 1000) for each in by_day),
             ]
         )
     header = (
@@ -441,11 +405,10 @@ def _blocks(result: CostResult, prices: Prices) -> list[Block]:
 
 
 def sentences(result: CostResult, prices: Prices) -> list[str]:
-    """Describe a target's throughput bounds and prices, with their caveats."""
+    """Describe a target's prices, with their caveats."""
     demand = result.demand
     assert demand is not None
-    price, apart = price_of(demand, prices), bound_apart(demand, prices.cores)
-    together = bound_together(demand, prices.cores)
+    price = price_of(demand, prices)
     money = prices.currency
     said = [
         f"Measured: {demand.orders} orders in {number(demand.seconds)} s "
@@ -453,13 +416,6 @@ def sentences(result: CostResult, prices: Prices) -> list[str]:
         + listed([f"{count} {name}" for name, count in result.mix.items()])
         + f"; {result.unserved} not served."
     ]
-    if apart is not None and together is not None:
-        said.append(
-            f"Projection: at most {number(together)} orders/s on one box of "
-            f"{prices.cores} cores, and at most {number(apart.orders_per_s)} with a "
-            f"machine of {prices.cores} cores for each component ({apart.component} "
-            "is the first to be full)."
-        )
     without = f" (without {listed(list(price.without))})" if price.without else ""
     said.append(
         f"By use: {number(price.used * 1000)} {money} for 1,000 orders{without}. "
@@ -474,23 +430,19 @@ def sentences(result: CostResult, prices: Prices) -> list[str]:
     return said
 
 
-def _by_day(orders: int, each: float | None, money: str) -> str:
-    if each is None:
-        return (
-            f"At {orders:,} orders a day one machine for each component is too small "
-            "by the bound."
-        )
+def _by_day(orders: int, each: float, money: str) -> str:
     return (
-        f"At {orders:,} orders a day (projection): {number(each * 1000)} {money} of "
+        f"At {orders:,} orders a day: {number(each * 1000)} {money} of "
         "machine hours for 1,000 orders."
     )
 
 
 def as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
-    """Return a target's demand, bounds and prices as JSON data."""
+    """Return a target's demand and prices as JSON data. The keys of the former
+    projection are kept for the programs that read them, but have no values.
+    """
     if result.demand is None:
         return {"target": result.target, "missing": result.missing}
-    apart = bound_apart(result.demand, prices.cores)
     price = price_of(result.demand, prices)
     return {
         "target": result.target,
@@ -499,9 +451,9 @@ def as_json(result: CostResult, prices: Prices) -> dict[str, Any]:
         "not_measured": result.not_measured,
         "projection": {
             "cores": prices.cores,
-            "orders_per_s_max_apart": None if apart is None else apart.orders_per_s,
-            "full_first": None if apart is None else apart.component,
-            "orders_per_s_max_together": bound_together(result.demand, prices.cores),
+            "orders_per_s_max_apart": None,
+            "full_first": None,
+            "orders_per_s_max_together": None,
         },
         "price": {"currency": prices.currency, **asdict(price)},
     }

@@ -8,13 +8,6 @@ variation between trials. A published page is computed from the manifest.json,
 scenario.toml and results.json in its folder. Older published runs have only
 figures.json, with each trial's medians and the load sweep. Their results have
 `is_abridged` set.
-
-The load sweep finds the maximum sustained throughput (the "knee") with short
-measurements at fixed rates ("probes"). The result is always a rate that a majority of
-its probes sustained, never an interpolation. A probe is sustained if 99.9 % of its
-orders were acknowledged, orders and whole sessions met the latency SLO, and the backlog
-of requests did not grow. An overloaded target can meet the first two conditions for a
-while, but not the third.
 """
 
 import dataclasses
@@ -28,18 +21,25 @@ from typing import Any
 
 import orjson
 
-from chandlery.bench.analysis.objective import PAUSE_SHARE, Judgement, Served, judge
+from chandlery.bench.analysis.objective import Judgement, Served
 from chandlery.bench.analysis.statistics import (
     QUANTILES,
     Interval,
     LatencyHistogram,
     LatencySummary,
     median_interval,
-    rank_quantile_ms,
     summarize,
 )
+from chandlery.bench.analysis.sweep import (
+    Capacity,
+    ProbeResult,
+    capacity_from,
+    judge_probe,
+    knee_of,
+    next_rate,
+    settled_rates,
+)
 from chandlery.bench.analysis.trial import (
-    USUAL,
     Busy,
     ComponentCost,
     Cost,
@@ -48,21 +48,17 @@ from chandlery.bench.analysis.trial import (
     OperationResult,
     TrialResult,
     analyse_trial,
-    gates,
-    hits_of,
     merged_hits,
 )
 from chandlery.bench.errors import Exit, reading
+from chandlery.bench.results.allowance import Allowance, allowance_of
 from chandlery.bench.results.descriptor import Descriptor, parse_descriptor
 from chandlery.bench.results.folder import (
     IDLE_CORES,
     MANIFEST,
-    NS_PER_S,
     PROBE,
     SHELF_CPU_MS,
     TRIAL,
-    RawTrial,
-    Record,
     RunFolder,
     plain,
     read_json,
@@ -70,281 +66,19 @@ from chandlery.bench.results.folder import (
     restored,
 )
 from chandlery.bench.workload.scenario import (
-    KneeSearch,
     Objective,
     Scenario,
     faults_for,
     loads_of,
     own_scenario,
     parse_scenario,
-    probe_scenario,
 )
 from chandlery.common.documents import read_text
 
-# Number of times that the search for the maximum throughput may halve its starting
-# rate, by default.
-HALVINGS_DOWN = 4
-
-
-@dataclass(frozen=True, slots=True)
-class Tried:
-    """One rate of the load sweep, and whether it was sustained."""
-
-    sessions_per_s: float
-    sustained: bool
-
-
-def knee_of(tried: Sequence[Tried]) -> float | None:
-    """Return the highest sustained rate that is lower than every rate that failed, or
-    None if there is no such rate.
-    """
-    refused = lowest_refused(tried)
-    held = [
-        t.sessions_per_s
-        for t in tried
-        if t.sustained and (refused is None or t.sessions_per_s < refused)
-    ]
-    return max(held, default=None)
-
-
-def lowest_refused(tried: Sequence[Tried]) -> float | None:
-    """Return the lowest rate that was not sustained, or None if all were."""
-    return min((t.sessions_per_s for t in tried if not t.sustained), default=None)
-
-
-def next_rate(search: KneeSearch, tried: Sequence[Tried]) -> float | None:
-    """Return the load sweep's next rate, or None when the sweep is finished."""
-    if not tried:
-        return search.start_sessions_per_s
-    if len(tried) >= search.probes_max:
-        return None
-    held, refused = knee_of(tried), lowest_refused(tried)
-    if refused is None:
-        assert held is not None, "what was not refused was sustained"
-        if held >= search.sessions_per_s_max:
-            return None
-        return min(search.factor * held, search.sessions_per_s_max)
-    if held is None:
-        lower = refused / search.factor
-        floor = search.start_sessions_per_s / 2**HALVINGS_DOWN
-        return lower if lower >= (search.sessions_per_s_min or floor) else None
-    is_close = round(refused / held, 9) <= search.resolution
-    return None if is_close else (held + refused) / 2
-
-
-GOODPUT_SHARE = 0.999
-FAST_MS = 100.0
-"""Reports give the maximum throughput at this latency limit, in addition to the maximum
-throughput at the SLO's limit.
+CROWDED_SHARE = 0.5
+"""Latencies are compared only while at most this fraction of the machine's CPU is in
+use. On a busier machine, they mostly show how long processes wait for a core.
 """
-GENERATOR_CPU = "generator CPU"
-# The backlog of requests fluctuates because arrivals are random. It counts as growing
-# only if it rises by more than this many standard deviations.
-BACKLOG_SIGMAS = 3.0
-RISE_MIN = 3.0
-
-
-@dataclass(frozen=True, slots=True)
-class ProbeResult:
-    """The result of a probe, which is one fixed-rate measurement of the load sweep.
-
-    `reasons` says why the rate was not sustained, and is empty if it was.
-    `backlog_first` and `backlog_last` are the typical numbers of operations in progress
-    in the first and last third of the measurement.
-    """
-
-    number: int
-    sessions_per_s: float
-    offered_orders_per_s: float
-    goodput_orders_per_s: float
-    order_p50_ms: float | None
-    order_quantile_ms: float | None
-    backlog_first: float
-    backlog_last: float
-    given_up_s: float | None
-    gates: list[Gate]
-    reasons: list[str]
-    limits_hit: list[LimitHit] = field(default_factory=list)
-
-    @property
-    def sustained(self) -> bool:
-        """Whether the target sustained the offered rate."""
-        return not self.reasons
-
-    def meets(self, latency_ms: float) -> bool:
-        """True if the rate was sustained and the order latency at the SLO's quantile
-        was at most `latency_ms`.
-        """
-        return self.sustained and (self.order_quantile_ms or 0.0) <= latency_ms
-
-    @property
-    def verdict(self) -> str:
-        """The rate and its outcome, for progress output."""
-        how = "; ".join(self.reasons)
-        if self.sustained:
-            how = f"sustained {self.goodput_orders_per_s:.0f} orders/s"
-        elif not self.is_valid:
-            how += " (the load generator was at its limit)"
-        return f"{self.sessions_per_s:g} sessions/s: {how}"
-
-    @property
-    def missed_only_by_backlog(self) -> bool:
-        """True if the SLO was met, but the backlog of requests kept growing."""
-        return len(self.reasons) == 1 and self.reasons[0].startswith("backlog")
-
-    @property
-    def generator_cpu_share(self) -> float | None:
-        """The load generator's CPU use in its busiest second, in cores."""
-        return next((g.found for g in self.gates if g.name == GENERATOR_CPU), None)
-
-    @property
-    def is_valid(self) -> bool:
-        """Whether this measurement can be trusted.
-
-        A sustained rate is always trusted. A failed rate is not trusted if the load
-        generator failed a validity check, because the generator may have caused the
-        failure.
-        """
-        return self.sustained or all(gate.holds for gate in self.gates)
-
-
-def by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
-    """Group the load sweep's measurements by rate, in the order of the sweep."""
-    found: dict[float, list[ProbeResult]] = {}
-    for probe in probes:
-        found.setdefault(probe.sessions_per_s, []).append(probe)
-    return found
-
-
-def _lead(probes: Sequence[ProbeResult], latency_ms: float = math.inf) -> int:
-    """Return the number of measurements that passed, minus the number that failed. To
-    pass, a measurement must sustain its rate with a latency of at most `latency_ms`.
-    """
-    return sum(1 if probe.meets(latency_ms) else -1 for probe in probes)
-
-
-def settled_rates(probes: Sequence[ProbeResult], repeats: int = 1) -> list[Tried]:
-    """Return the rates that need no further measurement.
-
-    Each rate is measured up to `repeats` times, and the majority decides whether the
-    rate is sustained. A rate is returned once further measurements cannot change that
-    majority. The majority is checked at two latency limits: the SLO's limit and
-    FAST_MS. A tie is not a decision.
-    """
-
-    def is_settled(those: Sequence[ProbeResult], latency_ms: float) -> bool:
-        return abs(_lead(those, latency_ms)) > repeats - len(those)
-
-    return [
-        Tried(rate, _lead(those) > 0)
-        for rate, those in by_rate(probes).items()
-        if _lead(those) and is_settled(those, math.inf) and is_settled(those, FAST_MS)
-    ]
-
-
-def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
-    """Judge whether the target sustained the rate of one load sweep measurement."""
-    rate = float(raw.facts["sessions_per_s"])
-    probe = probe_scenario(scenario, rate)
-    objective = probe.objective
-    given_up_s = raw.facts.get("given_up_s")
-    end_s = probe.phases.load_s if given_up_s is None else float(given_up_s)
-    start_s = min(probe.phases.warmup_s, end_s)
-    measured = [
-        r for r in raw.records if start_s * NS_PER_S <= r.intended_ns < end_s * NS_PER_S
-    ]
-    orders = [r for r in measured if r.operation == "place_order"]
-    good = sum(record.outcome == "ok" for record in orders)
-    latencies_ns = [r.latency_ns for r in orders if r.outcome != "failed"]
-    histogram = LatencyHistogram.of(latencies_ns)
-    quantile_ms = histogram.quantile_ms(objective.order_quantile)
-    planned = scenario.knee and scenario.knee.orders
-    if quantile_ms is None and planned and len(latencies_ns) >= planned / 2:
-        quantile_ms = rank_quantile_ms(latencies_ns, objective.order_quantile)
-    judged = judge(objective, measured, raw.lag)
-    first, last = backlog_ends(raw.records, start_s, end_s)
-    seconds = max(end_s - start_s, 1e-9)
-    # Allow the load generator a scheduling delay of PAUSE_SHARE times the SLO's latency
-    # limit, whatever the scenario says. A smaller delay could not explain a missed SLO.
-    limits = replace(USUAL, lag_p99_ms=PAUSE_SHARE * objective.order_latency_ms)
-    checked = gates(raw, measured, probe.phases, limits)
-    unsent = [g.sentence for g in checked if g.unit == "of all" and not g.holds]
-    return ProbeResult(
-        number=number,
-        sessions_per_s=rate,
-        offered_orders_per_s=len(orders) / seconds,
-        goodput_orders_per_s=good / seconds,
-        order_p50_ms=histogram.quantile_ms(0.5),
-        order_quantile_ms=quantile_ms,
-        backlog_first=first,
-        backlog_last=last,
-        given_up_s=given_up_s,
-        gates=checked,
-        reasons=(
-            _reasons(probe, raw.facts, (len(orders), good), quantile_ms)
-            or [*(judged.misses if judged.held is False else ())]
-        )
-        + _growth(first, last)
-        + unsent,
-        limits_hit=hits_of(raw),
-    )
-
-
-def _reasons(
-    scenario: Scenario,
-    facts: dict[str, Any],
-    counts: tuple[int, int],
-    quantile_ms: float | None,
-) -> list[str]:
-    offered, good = counts
-    objective = scenario.objective
-    name = f"p{objective.order_quantile * 100:g}"
-    found = []
-    if facts.get("given_up_s") is not None:
-        found.append(
-            f"given up after {facts['given_up_s']:.0f} s: too many orders took over "
-            f"{objective.order_latency_ms:g} ms"
-        )
-    if offered == 0 or good < GOODPUT_SHARE * offered:
-        found.append(f"{good} of {offered} offered orders were acknowledged")
-    if quantile_ms is None and not found:
-        found.append(f"{offered} orders are too few for a {name}")
-    if quantile_ms is not None and quantile_ms > objective.order_latency_ms:
-        found.append(
-            f"{name} {quantile_ms:.0f} ms, beyond {objective.order_latency_ms:g} ms"
-        )
-    return found
-
-
-def _growth(first: float, last: float) -> list[str]:
-    allowed = max(RISE_MIN, BACKLOG_SIGMAS * math.sqrt(max(first, 0.0)))
-    if last - first <= allowed:
-        return []
-    return [f"backlog grew from {first:.1f} to {last:.1f} operations in progress"]
-
-
-def backlog_ends(
-    records: Sequence[Record], start_s: float, end_s: float
-) -> tuple[float, float]:
-    """Return the typical number of operations in progress in the first third, and in
-    the last third, of a period.
-
-    Each value is a median of per-second averages, so a single stall does not affect it.
-    """
-    origin_ns = round(start_s * NS_PER_S)
-    averages = [0.0] * max(1, math.floor(end_s - start_s))
-    for record in records:
-        begun_ns = max(record.intended_ns - origin_ns, 0)
-        ended_ns = min(record.final_ns - origin_ns, len(averages) * NS_PER_S)
-        while begun_ns < ended_ns:
-            second = begun_ns // NS_PER_S
-            until_ns = min(ended_ns, (second + 1) * NS_PER_S)
-            averages[second] += (until_ns - begun_ns) / NS_PER_S
-            begun_ns = until_ns
-    third = max(1, len(averages) // 3)
-    return median(averages[:third]), median(averages[-third:])
-
-
 EVERYTHING, EXTERNAL_DATABASE = "all components", "the external database"
 
 
@@ -361,6 +95,7 @@ class TargetResult:
     trials: list[TrialResult]
     probes: list[ProbeResult] = field(default_factory=list)
     knee_sessions_per_s: float | None = None
+    is_sweep_aborted: bool = False
 
     @property
     def shown(self) -> TrialResult:
@@ -401,6 +136,19 @@ class TargetResult:
         return merged_hits(hits + [hit for p in self.probes for hit in p.limits_hit])
 
     @property
+    def has_valid_sweep(self) -> bool:
+        """Whether the load sweep ran to its end, and decided at least one rate."""
+        return not self.is_sweep_aborted and bool(settled_rates(self.probes))
+
+    def machine_share(self, load_name: str) -> float | None:
+        """Return the fraction of the machine's CPU that all programs used at a load, as
+        the median over the trials.
+        """
+        shares = [trial.busy.machine_share for trial in self.at(load_name)]
+        known = [share for share in shares if share is not None]
+        return median(known) if known else None
+
+    @property
     def knee_probe(self) -> ProbeResult | None:
         """The first successful load sweep measurement at the maximum sustained rate."""
         for probe in self.probes:
@@ -438,6 +186,16 @@ class RunResult:
         return [load.name for load in loads_of(self.scenario) if load.of_knee is None]
 
     @property
+    def allowance(self) -> Allowance:
+        """The CPU that each server had during the load sweep."""
+        return allowance_of(self.manifest)
+
+    def is_crowded(self, load_name: str) -> bool:
+        """Return whether the machine was too busy at a load to compare latencies."""
+        shares = (target.machine_share(load_name) for target in self.measured)
+        return any(share is not None and share > CROWDED_SHARE for share in shares)
+
+    @property
     def ratios(self) -> int:
         """The number of pairwise comparisons over all targets, loads and metrics."""
         return comb(len(self.measured), 2) * len(self.shared_loads) * len(METRICS)
@@ -451,7 +209,7 @@ class RunResult:
             target.missing is None
             and all(target.at(name) for name in self.load_names)
             and all(target.at(trial.load_name) for trial in target.trials)
-            and (self.scenario.knee is None or bool(target.probes))
+            and (self.scenario.knee is None or target.has_valid_sweep)
             for target in self.targets
         )
 
@@ -513,7 +271,24 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
         trials,
         probes,
         knee_of(settled_rates(probes)),
+        _is_sweep_aborted(facts, scenario, probes),
     )
+
+
+SWEEP_FINISHED = "is_sweep_finished"
+"""The key in target.json that says whether a load sweep that began has also ended."""
+
+
+def _is_sweep_aborted(
+    facts: dict[str, Any], scenario: Scenario, probes: Sequence[ProbeResult]
+) -> bool:
+    if scenario.knee is None or not probes:
+        return False
+    if SWEEP_FINISHED in facts:
+        return not facts[SWEEP_FINISHED]
+    # Earlier releases recorded only the error that ended a sweep.
+    has_more = next_rate(scenario.knee, settled_rates(probes)) is not None
+    return bool(facts.get("failures")) and has_more
 
 
 def _without_totals(trial: TrialResult) -> TrialResult:
@@ -673,7 +448,9 @@ RESOURCES = (
     ),
     Metric("disk_kb_per_order", "Disk writes per order", "kB", False, _disk),
 )
-"""Metrics that reports show for each target, but do not compare between targets."""
+"""Metrics that are given for each target, but are not compared between targets. Only
+figures.json has the CPU per additional order, which depends too much on the load.
+"""
 METERED = ("cpu_ms_per_order", *(metric.name for metric in RESOURCES))
 """The names of the metrics that add up the resource use of all components."""
 BY_NAME = {metric.name: metric for metric in (*METRICS, *RESOURCES)}
@@ -700,55 +477,15 @@ def pooled(trials: Sequence[TrialResult], operation: str) -> LatencySummary:
     return summarize(total)
 
 
-@dataclass(frozen=True, slots=True)
-class Capacity:
-    """The maximum sustained throughput at one latency limit.
-
-    The `refused_*` fields describe the next higher rate, at which the target missed the
-    latency limit. If there is no such rate, those fields are None and the throughput is
-    only a lower bound. `generator_cpu_share` is set only if the load generator was the
-    bottleneck at that higher rate. It gives the generator's CPU use in cores.
-    """
-
-    sessions_per_s: float
-    orders_per_s: float
-    refused_sessions_per_s: float | None
-    refused_per_s: float | None
-    generator_cpu_share: float | None = None
-
-
 def capacity_of(
     result: RunResult, target: TargetResult, latency_ms: float = math.inf
 ) -> Capacity | None:
     """Return the target's maximum throughput within both the SLO and the latency limit
-    `latency_ms`, or None if no measured rate qualifies.
+    `latency_ms`. Return None if no measured rate qualifies, or the sweep was aborted.
     """
-    rates, knee = by_rate(target.probes), target.knee_sessions_per_s or 0.0
-    met = [r for r in rates if r <= knee and _lead(rates[r], latency_ms) > 0]
-    if not met:
+    if target.is_sweep_aborted:
         return None
-    rate = max(met)
-    done = median(p.goodput_orders_per_s for p in rates[rate] if p.meets(latency_ms))
-    above = min(
-        (r for r in rates if r > rate and _lead(rates[r], latency_ms) < 0), default=None
-    )
-    if above is None:
-        return Capacity(rate, done, None, None)
-    if is_generator_limit(rates[above], latency_ms):
-        shares = [probe.generator_cpu_share or 0.0 for probe in rates[above]]
-        return Capacity(rate, done, None, None, max(shares))
-    return Capacity(rate, done, above, above * result.scenario.orders_per_session)
-
-
-def is_generator_limit(probes: Sequence[ProbeResult], latency_ms: float) -> bool:
-    """Return whether the load generator, rather than the target, may have limited the
-    throughput.
-
-    `probes` are measurements at one rate. The result is True if most of the
-    unsuccessful measurements also failed a validity check.
-    """
-    missed = [probe for probe in probes if not probe.meets(latency_ms)]
-    return 2 * sum(not all(g.holds for g in p.gates) for p in missed) > len(missed)
+    return capacity_from(target.probes, result.scenario.orders_per_session, latency_ms)
 
 
 RESULTS = "results.json"

@@ -290,6 +290,8 @@ class Cost:
     orders: int
     components: tuple[ComponentCost, ...]
     is_partial: bool = False
+    blocks: int = 0
+    """Number of blocks that a chain finalized in that phase."""
 
     @property
     def cpu_s(self) -> float:
@@ -341,7 +343,12 @@ def baseline_cost(raw: RawTrial) -> Cost | None:
         )
         for name, usage in used(first, last).items()
     )
-    return Cost((last["at_ns"] - first["at_ns"]) / 1e9, orders, components)
+    blocks = sum(
+        first["at_ns"] <= line.get("final_ns", -1) < last["at_ns"]
+        for line in raw.observations
+    )
+    seconds = (last["at_ns"] - first["at_ns"]) / 1e9
+    return Cost(seconds, orders, components, blocks=blocks)
 
 
 def baseline_edges(raw: RawTrial) -> tuple[dict[str, Any], dict[str, Any]] | None:
@@ -386,6 +393,12 @@ class Busy:
     """
     busiest_host_share: float = 0.0
     """The largest fraction of a cluster host's cores used by other programs."""
+
+    @property
+    def machine_share(self) -> float | None:
+        """The fraction of the machine's CPU that all programs used together."""
+        used = self.target_cores, self.other_cores, self.generator_cores
+        return sum(filter(None, used)) / self.cores if self.cores else None
 
     @property
     def has_others(self) -> bool:

@@ -127,11 +127,15 @@ async def sample(
     }
 
 
+_MACHINE_CORES = usable_cores()
+"""Read once, because a load sweep may later restrict this process to a few cores."""
+
+
 def machine_use() -> dict[str, float]:
     """Return the number of usable cores and the CPU seconds that all programs have used
     on them. Time stolen by a hypervisor counts as used.
     """
-    cores, used_s = usable_cores(), 0.0
+    cores, used_s = _MACHINE_CORES, 0.0
     times = psutil.cpu_times(percpu=True)
     for number, core in enumerate(times):
         if number in cores:

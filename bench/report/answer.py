@@ -22,13 +22,15 @@ from chandlery.bench.analysis.failover import experiments_of
 from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult
 from chandlery.bench.document import listed, number, plural
 from chandlery.bench.report.headline import experiment_name, offered_per_s, stall_text
-from chandlery.bench.report.ratios import bracketed, pair_of
+from chandlery.bench.report.ratios import bracketed, comparable_metrics, pair_of
+from chandlery.bench.report.throughput import ranking_sentence
 from chandlery.bench.results.descriptor import plain_name_of
 
 COMPARED = {
     "order_latency_ms_p50": "the median order latency",
     "cpu_ms_per_order": "the CPU per order",
 }
+NAMES_MAX = 4
 ABRIDGED = "Only the medians of this run were kept, so it recommends nothing."
 
 
@@ -54,8 +56,9 @@ def answer(result: RunResult) -> tuple[str, str]:
         return ABRIDGED, ""
     advice = advice_of(result)
     if is_smoke_run(result) and advice.case is not Case.UNTOLD:
-        return _observation(result), verdict(result)
-    support = [_ratios(result, advice), verdict(result)]
+        support = [ranking_sentence(result), verdict(result)]
+        return _observation(result), " ".join(filter(None, support))
+    support = [_ratios(result, advice), ranking_sentence(result), verdict(result)]
     return _recommendation(result, advice), " ".join(filter(None, support))
 
 
@@ -79,6 +82,8 @@ def _observation(result: RunResult) -> str:
         parts = [f"{listed(names)} {outcome}" for outcome, names in outcomes.items()]
         return f"In this run's {name}, {'; '.join(parts)}."
     held = sorted(t.name for t in result.measured if unfit_of(result, t) is None)
+    if len(held) == len(result.targets) > NAMES_MAX:
+        held = ["every target"]
     return f"In this run, {listed(held) or 'no target'} met the SLO in a valid trial."
 
 
@@ -130,7 +135,7 @@ def _ratios(result: RunResult, advice: Advice) -> str:
     parts = [
         f"{number(pair.verdict.point)} times {words} {bracketed(pair.verdict.interval)}"
         for words, pair in found.items()
-        if pair.verdict.is_claim
+        if pair.verdict.is_claim and pair.metric in comparable_metrics(result, load)
     ]
     if not parts:
         return ""
@@ -171,6 +176,9 @@ def problems_of(result: RunResult) -> list[str]:
             lines.append(f"{target.name} {state}: {target.missing}")
         elif result.scenario.knee is not None and not target.probes:
             lines.append(f"{target.name}: the load sweep was not run.")
+        elif target.probes and not target.has_valid_sweep:
+            why = "was aborted" if target.is_sweep_aborted else "had no valid probe"
+            lines.append(f"{target.name}: the load sweep is INVALID: it {why}.")
         if unfit_of(result, target) is Unfit.MISSED:
             lines.append(f"{target.name} {_missed(result, target)}.")
         for trial in target.trials:

@@ -12,14 +12,9 @@ from chandlery.bench.analysis.failover import (
     experiments_of,
     outages_of,
 )
-from chandlery.bench.analysis.run import (
-    ProbeResult,
-    RunResult,
-    TargetResult,
-    by_rate,
-    pooled,
-)
+from chandlery.bench.analysis.run import RunResult, TargetResult, pooled
 from chandlery.bench.analysis.statistics import QUANTILES
+from chandlery.bench.analysis.sweep import ProbeResult, by_rate, lead_of
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.document import (
     NOT_MEASURED,
@@ -30,7 +25,7 @@ from chandlery.bench.document import (
     number,
     quantile_name,
 )
-from chandlery.bench.report.headline import experiment_name, latency_limits, outage_cell
+from chandlery.bench.report.headline import experiment_name, outage_cell
 from chandlery.bench.report.plot import (
     GREY,
     Axis,
@@ -41,6 +36,7 @@ from chandlery.bench.report.plot import (
     stacked_html,
     stacked_svg,
 )
+from chandlery.bench.report.throughput import latency_limits
 
 # These colours are distinguishable for colour-blind readers, on both white and
 # near-black backgrounds. They are adapted from the Okabe-Ito palette.
@@ -52,7 +48,8 @@ BEFORE_S = 5
 """A failure timeline starts this many seconds before the fault."""
 THROUGHPUT_SVG, FAILURE_SVG = "throughput.svg", "failure.svg"
 LATENCY_SVG, DAY_SVG = "latency.svg", "day.svg"
-PUBLISHED_SVGS = (THROUGHPUT_SVG, FAILURE_SVG, LATENCY_SVG, DAY_SVG)
+SCALING_SVG = "scaling.svg"
+PUBLISHED_SVGS = (THROUGHPUT_SVG, FAILURE_SVG, LATENCY_SVG, DAY_SVG, SCALING_SVG)
 
 
 def colours_of(result: RunResult) -> dict[str, str]:
@@ -64,7 +61,7 @@ def colours_of(result: RunResult) -> dict[str, str]:
     }
 
 
-def _published(
+def published_chart(
     file: str,
     title: str,
     caption: str,
@@ -72,6 +69,7 @@ def _published(
     colours: Mapping[str, str],
     data: Table,
 ) -> Chart:
+    """Return a chart of stacked plots that is also published as the image `file`."""
     html, svg = stacked_html(plots, colours), stacked_svg(title, plots, colours)
     return Chart(title, caption, html, data, file, svg)
 
@@ -82,11 +80,11 @@ def knee_chart(result: RunResult) -> Chart | None:
     """
     curves = {
         target.name: [
-            (*_medians(probes), 2 * sum(p.sustained for p in probes) > len(probes))
-            for _, probes in sorted(by_rate(target.probes).items())
+            (*_medians(probes), lead_of(probes) > 0)
+            for _, probes in sorted(by_rate(_valid(target.probes)).items())
         ]
         for target in result.targets
-        if target.probes
+        if _valid(target.probes)
     }
     if not curves:
         return None
@@ -115,7 +113,7 @@ def knee_chart(result: RunResult) -> Chart | None:
         for name, curve in curves.items()
         for x, p50, tail, held in curve
     ]
-    return _published(
+    return published_chart(
         THROUGHPUT_SVG,
         "Latency against throughput",
         f"Solid: {tail_name}. Dashed: p50. A cross marks a rate that was not "
@@ -124,6 +122,10 @@ def knee_chart(result: RunResult) -> Chart | None:
         colours,
         Table(("target", "orders/s", "p50, ms", f"{tail_name}, ms", "sustained"), rows),
     )
+
+
+def _valid(probes: Sequence[ProbeResult]) -> list[ProbeResult]:
+    return [probe for probe in probes if probe.is_valid]
 
 
 def _medians(probes: Sequence[ProbeResult]) -> tuple[float, float | None, float | None]:
@@ -157,7 +159,7 @@ def latency_chart(result: RunResult) -> Chart | None:
     plot, data = _percentile_plot(curves, colours, 170)
     caption = "Order latency without faults, as the median over the valid trials."
     title = "Order latency by percentile"
-    return _published(LATENCY_SVG, title, caption, [plot], colours, data)
+    return published_chart(LATENCY_SVG, title, caption, [plot], colours, data)
 
 
 def day_chart(result: RunResult) -> Chart | None:
@@ -187,7 +189,7 @@ def day_chart(result: RunResult) -> Chart | None:
         [name, *map(number, (p.at_s, p.orders_per_s, p.p50_ms, p.p95_ms))]
         for name, p in every
     ]
-    return _published(
+    return published_chart(
         DAY_SVG,
         "Latency and throughput over time",
         "Solid: p95. Dashed: p50. A line leaves out the periods with too few orders. "
@@ -234,7 +236,7 @@ def fault_chart(
                 plot.box(*ends, colours_of(result)[name], words=f"{count} orders")
                 rows.append([name, f"{at_s:.0f}", str(count)])
     bars = f"Bars: orders completed per second, cut off at {2 * usual:,}. "
-    return _published(
+    return published_chart(
         FAILURE_SVG,
         experiment_name(result, experiment),
         f"{bars * has_series}Shaded: the outage, in which buyers failed or missed "

@@ -11,7 +11,6 @@ from chandlery.bench.analysis.run import (
     BY_NAME,
     METERED,
     Metric,
-    ProbeResult,
     RunResult,
     TargetResult,
     capacity_of,
@@ -19,12 +18,14 @@ from chandlery.bench.analysis.run import (
     values_of,
 )
 from chandlery.bench.analysis.statistics import LatencySummary
+from chandlery.bench.analysis.sweep import ProbeResult
 from chandlery.bench.analysis.trial import ComponentCost, OperationResult, TrialResult
 from chandlery.bench.document import quantile_name
 from chandlery.bench.report.answer import answer
-from chandlery.bench.report.headline import latency_limits
 from chandlery.bench.report.limits import executors, running_elsewhere
 from chandlery.bench.report.ratios import Pair, pairs
+from chandlery.bench.report.scaling import projection_figures
+from chandlery.bench.report.throughput import latency_limits, servers_of
 
 OF_CLUSTER = ("cluster", "lost_workers")
 OF_TRIAL = ("trial", "load", "repetition", "seed", "valid")
@@ -42,6 +43,8 @@ def figures_of(result: RunResult) -> dict[str, Any]:
         "complete": result.is_complete,
         "left_out": result.manifest.get("left_out", []),
         "targets": [_target(result, target) for target in result.targets],
+        "allowance": asdict(result.allowance),
+        "projection": projection_figures(result),
         "answer": _answer(result),
         "ratios": [_ratio(pair) for pair in pairs(result)],
         **{key: result.manifest[key] for key in OF_CLUSTER if key in result.manifest},
@@ -73,6 +76,8 @@ def _target(result: RunResult, target: TargetResult) -> dict[str, Any]:
         "start_s": target.start_s,
         "executors": executors(target),
         "knee_sessions_per_s": target.knee_sessions_per_s,
+        "is_sweep_aborted": target.is_sweep_aborted,
+        "server_cores": {one.name: one.allowance for one in servers_of(target)},
         "throughput": [
             _throughput(result, target, latency_ms)
             for latency_ms in (latency_limits(result) if target.probes else ())
@@ -121,6 +126,7 @@ def _throughput(
         "missed_at_orders_per_s": found and found.refused_per_s,
         "is_lower_bound": found is not None and found.refused_per_s is None,
         "generator_cpu_share": found and found.generator_cpu_share,
+        "bottleneck": found and found.bottleneck and asdict(found.bottleneck),
     }
 
 
@@ -149,6 +155,8 @@ def _probe(probe: ProbeResult) -> dict[str, Any]:
         **_some(probe, f"{rates} order_quantile_ms sustained"),
         "valid": probe.is_valid,
         "reasons": probe.reasons,
+        **_some(probe, "completed_orders_per_s machine_share"),
+        "cpu_cores": {server.name: server.cores for server in probe.servers},
     }
 
 

@@ -3,23 +3,20 @@ tolerance, with one column per deployment. The HTML, Markdown and terminal repor
 show this table.
 """
 
-import math
 from collections.abc import Callable, Sequence
 from statistics import median
 
 from chandlery.bench.analysis.failover import Experiment, Outage, experiments_of
 from chandlery.bench.analysis.run import (
     BY_NAME,
-    FAST_MS,
+    CROWDED_SHARE,
     METERED,
     RunResult,
     TargetResult,
-    by_rate,
-    capacity_of,
     interval_of,
-    is_generator_limit,
     values_of,
 )
+from chandlery.bench.analysis.sweep import by_rate
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.document import (
     NOT_AVAILABLE,
@@ -36,6 +33,13 @@ from chandlery.bench.document import (
 )
 from chandlery.bench.fault_kinds import KIND_BY_NAME, MACHINE_LOSS
 from chandlery.bench.report.ratios import bracketed
+from chandlery.bench.report.throughput import (
+    latency_limits,
+    limit_cell,
+    per_server_cell,
+    servers_cell,
+    throughput_cell,
+)
 from chandlery.bench.report.trust import trust_of
 from chandlery.bench.results.descriptor import PLACE
 
@@ -87,46 +91,6 @@ def _byzantine(target: TargetResult) -> str | None:
 # Table rows on throughput
 
 
-def latency_limits(result: RunResult) -> list[float]:
-    """Return the latency limits in ms. The report shows the maximum throughput within
-    each limit. The last limit is the scenario's latency SLO.
-    """
-    slo_ms = result.scenario.objective.order_latency_ms
-    return [FAST_MS, slo_ms] if slo_ms > FAST_MS else [slo_ms]
-
-
-def throughput_cell(
-    result: RunResult, target: TargetResult, latency_ms: float = math.inf
-) -> str | None:
-    """Format the highest order rate that a deployment sustained within `latency_ms`.
-    Return None if its maximum throughput was not measured.
-    """
-    if not target.probes:
-        return None
-    if (found := capacity_of(result, target, latency_ms)) is not None:
-        rate = number(found.orders_per_s)
-        return f"at least {rate}" if found.refused_per_s is None else rate
-    lowest, probes = min(by_rate(target.probes).items())
-    if is_generator_limit(probes, latency_ms):
-        return "not measured"
-    return f"below {number(lowest * result.scenario.orders_per_session)}"
-
-
-def _limited_by(result: RunResult, target: TargetResult) -> str | None:
-    if not target.probes:
-        return None
-    if (found := capacity_of(result, target)) is None:
-        _, probes = min(by_rate(target.probes).items())
-        return (
-            "generator at its limit" if is_generator_limit(probes, math.inf) else None
-        )
-    if found.generator_cpu_share is not None:
-        return f"generator at {found.generator_cpu_share * 100:.0f} % CPU"
-    if found.refused_per_s is None:
-        return "not tried"
-    return f"{number(found.refused_per_s)} missed"
-
-
 def _throughput(result: RunResult) -> list[Row]:
     name = quantile_name(result.scenario.sweep_objective.order_quantile)
 
@@ -134,10 +98,17 @@ def _throughput(result: RunResult) -> list[Row]:
         label = f"{name} within {milliseconds(latency_ms)}"
         return _row(result, label, lambda t: throughput_cell(result, t, latency_ms))
 
+    title, limits = "Maximum sustained throughput, orders/s", latency_limits(result)
+    if not result.allowance.method:
+        title += ", not ranked"
+    elif result.allowance.cores < 1:
+        limits = limits[-1:]  # A fraction of a core lengthens every latency.
     return _group(
-        "Maximum sustained throughput, orders/s",
-        *map(within, latency_limits(result)),
-        _row(result, "Next higher rate", lambda t: _limited_by(result, t)),
+        title,
+        *map(within, limits),
+        _row(result, "Servers", servers_cell),
+        _row(result, "Per server", lambda t: per_server_cell(result, t)),
+        _row(result, "Limited by", lambda t: limit_cell(result, t)),
     )
 
 
@@ -148,12 +119,13 @@ def _sweep_latency(result: RunResult) -> list[Row]:
     """Return fallback table rows for order latency.
 
     The rows are needed only if the fixed-rate trials yielded no p99 latency. The values
-    come from the search for the maximum throughput, at its first request rate.
+    come from the search for the maximum throughput, at its first request rate. A sweep
+    under a CPU allowance has no comparable latencies.
     """
     knee, first = result.scenario.knee, result.load_names[0]
     p99 = BY_NAME["order_latency_ms_p99"]
     has_p99 = any(values_of(target.at(first), p99) for target in result.measured)
-    if knee is None or has_p99:
+    if knee is None or has_p99 or result.allowance.method:
         return []
 
     def row(quantile: float, field: str) -> Row | None:
@@ -227,17 +199,22 @@ def _steady_state(result: RunResult) -> list[Row]:
     if len(counts) == 1:
         title += f", median of {min(counts)} trials" if min(counts) > 1 else ", 1 trial"
     all_kept_up = result.shared_loads and all(map(kept_up, trials))
-    additional = row("cpu_ms_per_additional_order")
-    is_split = additional is not None and NOT_AVAILABLE not in additional
+
+    def machine_use(target: TargetResult) -> Cell | None:
+        if (share := target.machine_share(load)) is None:
+            return None
+        tone = "note" * (share > CROWDED_SHARE)
+        return Cell(f"{min(share, 1) * 100:.0f} %", None, tone)
+
     return _group(
         title,
         _row(result, "Valid trials", count) if len(counts) > 1 else None,
         None if all_kept_up else row("goodput_orders_per_s"),
         row("order_latency_ms_p50") or row("browse_latency_ms_p50"),
         row("order_latency_ms_p99") or row("order_latency_ms_p95"),
+        _row(result, "Machine's CPU in use", machine_use),
         row("idle_cores"),
-        additional,
-        None if is_split else row("cpu_ms_per_order"),
+        row("cpu_ms_per_order"),
         row("disk_kb_per_order"),
     )
 

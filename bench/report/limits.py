@@ -17,6 +17,7 @@ from chandlery.bench.analysis.trial import Busy, TrialResult
 from chandlery.bench.document import listed, milliseconds, number, percent, plural
 from chandlery.bench.report.hosts import cluster_caveats, cluster_of
 from chandlery.bench.report.ratios import pairs
+from chandlery.bench.report.throughput import allowance_caveat
 from chandlery.bench.report.trust import weakness
 from chandlery.bench.results.descriptor import CHECKED_EVERY_S, DETECTION
 from chandlery.bench.results.folder import BY_COMMAND, ELSEWHERE, SHELF_CPU_MS
@@ -53,9 +54,17 @@ def _serious(result: RunResult) -> Iterator[str]:
         yield f"The machine was busy while {listed(busy)} ran, which adds latency."
     if slow := [t.name for t in result.measured if PY_EVM in executors(t)]:
         yield f"{listed(slow)} ran on py-evm, which is several times slower."
+    crowded = [*filter(result.is_crowded, result.shared_loads[:1])]
+    if crowded and len(result.measured) > 1:
+        yield (
+            "Latencies are not compared, because more than half of the machine's CPU "
+            f"was in use{f' at the {crowded[0]} load' * bool(result.scenario.loads)}."
+        )
     if (cluster := cluster_of(result)) is not None:
         yield from cluster_caveats(result, cluster)
     else:
+        if any(target.probes for target in result.targets):
+            yield allowance_caveat(result.allowance)
         yield _machines(result)
     if caveat := size_caveat(result):
         yield caveat

@@ -55,6 +55,7 @@ from chandlery.bench.report.figures import medians_of
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.hosts import cluster_of, hardware
 from chandlery.bench.report.limits import main_limits
+from chandlery.bench.report.scaling import is_scaling_run, scaling_chart, scaling_table
 from chandlery.bench.report.sections import place_lines, sections_of
 from chandlery.bench.results.descriptor import drawing_of
 from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
@@ -79,6 +80,8 @@ TERMINAL_WIDTH = 88
 
 def title_of(result: RunResult) -> str:
     """Return the report's title."""
+    if is_scaling_run(result):
+        return f"Scaling: {len(result.targets)} setups on equal servers"
     if result.measured and is_smoke_run(result):
         return SMOKE_RUN
     names = [target.name for target in result.targets]
@@ -89,8 +92,14 @@ def headline_charts(result: RunResult) -> list[Chart]:
     """Return the charts at the top of the report. Each is also available as a
     standalone image, through its `svg` and `file` attributes.
     """
-    first = knee_chart(result) or latency_chart(result)
+    first = scaling_chart(result) if is_scaling_run(result) else None
+    first = first or knee_chart(result) or latency_chart(result)
     return [c for c in (first, day_chart(result), fault_chart(result)) if c]
+
+
+def first_table(result: RunResult) -> Table:
+    """Return the table at the top of the report."""
+    return scaling_table(result) if is_scaling_run(result) else headline_table(result)
 
 
 def release_of(manifest: Mapping[str, Any]) -> str:
@@ -152,7 +161,7 @@ def write_page(result: RunResult, path: Path) -> Path:
         f'<p class="soft">{escape(_conditions(result))} {_badges(result)}</p>'
         f'<p class="lead"><b>{escape(headline)}</b> {escape(reason)}</p>'
         + (problems and f'<div class="box bad">{problems}</div>')
-        + f'<div class="first"><div>{as_html(_with_note(headline_table(result)))}</div>'
+        + f'<div class="first"><div>{as_html(_with_note(first_table(result)))}</div>'
         f"<div>{as_html(headline_charts(result))}</div></div>{as_html(_limits(result))}"
         f'<p class="soft">Reproduce: <code>{REPRODUCE}</code></p>\n'
         f"{sections}{_pictures(result)}</main><script>{script}</script></body></html>\n"
@@ -258,7 +267,7 @@ def page_of(result: RunResult, shared: Collection[str] = ()) -> str:
         Text(_conditions(result)),
         Text(f"**{headline}** {reason}".strip()),
         Bullets(problems_of(result)),
-        *_with_note(headline_table(result)),
+        *_with_note(first_table(result)),
         *headline_charts(result),
         *_limits(result, shared),
         Text(
@@ -277,7 +286,7 @@ def summary_lines(result: RunResult) -> list[str]:
         [title_of(result), *sentence],
         problems_of(result),
         place_lines(result),
-        as_lines([headline_table(result)]),
+        as_lines([first_table(result)]),
         [f"- {line}" for line in main_limits(result)[:TERMINAL_LIMITS]],
     ]
     return [line for lines in paragraphs if lines for line in ("", *lines)][1:]

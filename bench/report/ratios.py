@@ -49,14 +49,20 @@ def pair_of(
     return Pair(load, metric, left, right, verdict, (len(ours), len(theirs)))
 
 
+def comparable_metrics(result: RunResult, load: str) -> list[Metric]:
+    """Return the metrics by which targets can be compared at a load."""
+    is_crowded = result.is_crowded(load)
+    return [one for one in METRICS if not (is_crowded and "latency" in one.name)]
+
+
 def pairs(result: RunResult) -> Iterator[Pair]:
     """Yield a comparison for every pair of deployments, every metric and every load
     level that they share. In each ratio, the deployment that is listed later is the
-    numerator.
+    numerator. Latencies are left out at a load at which the machine was too busy.
     """
     for load in result.shared_loads:
         for right, left in combinations(result.measured, 2):
-            for metric in METRICS:
+            for metric in comparable_metrics(result, load):
                 pair = pair_of(result, load, metric, (left.name, right.name))
                 if pair.verdict.point is not None:
                     yield pair

@@ -15,6 +15,7 @@ from chandlery.bench.analysis.objective import Failure, added_up
 from chandlery.bench.analysis.orders import WRONG, OrderVerdict
 from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
+from chandlery.bench.analysis.sweep import ProbeResult, bottleneck_of
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.document import (
     FIGURE_NAMES,
@@ -59,6 +60,12 @@ from chandlery.bench.report.limits import (
     scheduling_sentence,
 )
 from chandlery.bench.report.ratios import ratio_table
+from chandlery.bench.report.scaling import (
+    cpu_chart,
+    is_scaling_run,
+    projection_section,
+    scaling_chart,
+)
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.descriptor import Descriptor, drawn_places
 from chandlery.bench.results.folder import PACKETS, RELAY
@@ -92,6 +99,7 @@ def sections_of(result: RunResult, shared: Collection[str] = ()) -> list[Section
     return [
         places_section(result),
         hosts_section(result),
+        projection_section(result),
         _sweep(result),
         _medians(result),
         _faults(result),
@@ -319,9 +327,8 @@ def _sweep(result: RunResult) -> Section:
             if not probe.sustained:
                 found = Cell("; ".join(probe.reasons), None, "bad")
             if not probe.is_valid:
-                found = Cell(
-                    "generator at its limit; " + "; ".join(probe.reasons), None, "note"
-                )
+                why = "; ".join([f"invalid: {probe.disturbance}", *probe.reasons])
+                found = Cell(why, None, "note")
             rates = probe.sessions_per_s, probe.goodput_orders_per_s
             latencies = probe.order_p50_ms, probe.order_quantile_ms
             share = probe.generator_cpu_share
@@ -331,20 +338,30 @@ def _sweep(result: RunResult) -> Section:
                     *map(number_cell, rates),
                     *map(_time, latencies),
                     _share(share and round(share, 2)),
+                    _busiest(probe),
                     found,
                 ]
             )
     header = (
         *("target", "sessions/s", "orders/s", "order p50", f"order {name}"),
-        *("generator CPU", "result"),
+        *("generator CPU", "busiest server", "result"),
     )
     meaning = (
         "A probe is sustained if 99.9 % of its orders are acknowledged, orders and "
         "reads meet the latency SLO, and the backlog does not grow. A rate is "
-        "sustained if most of its probes are."
+        "sustained if most of its valid probes are."
     )
     blocks: list[Block] = [Table(header, rows), Text(meaning, "soft")] if rows else []
+    if not is_scaling_run(result) and (chart := scaling_chart(result)) is not None:
+        blocks.insert(0, replace(chart, file=""))
     return Section("Load sweep", blocks, published=True)
+
+
+def _busiest(probe: ProbeResult) -> str:
+    server = bottleneck_of([probe])
+    return (
+        f"{server.name}, {number(server.cores, 2)} cores" if server else NOT_AVAILABLE
+    )
 
 
 def _medians(result: RunResult) -> Section:
@@ -360,6 +377,8 @@ def _medians(result: RunResult) -> Section:
         title = f"{load.name}: {rate}" if result.scenario.loads else "Baseline"
         rows += [Group(title), ["Valid trials", *(str(len(some)) for some in trials)]]
         for name, metric in BY_NAME.items():
+            if name == "cpu_ms_per_additional_order":
+                continue  # It is no marginal cost, so the report shows a curve instead.
             if any(cells := [metric_cell(t, load.name, name) for t in result.measured]):
                 label = f"{metric.words}, {metric.unit}"
                 rows.append([label, *(cell or NOT_AVAILABLE for cell in cells)])
@@ -424,8 +443,8 @@ def _percentile_charts(result: RunResult) -> list[Chart]:
 
 def _costs(result: RunResult) -> Section:
     priced = cost.price_blocks(result.folder)
-    drawn = [charts.cost_chart(result)] if result.measured else []
-    blocks: list[Block] = [_setting(result), *drawn, *priced]
+    drawn = [cpu_chart(result), charts.cost_chart(result)] if result.measured else []
+    blocks: list[Block] = [_setting(result), *filter(None, drawn), *priced]
     blocks += cost.blocks_of_run(result.folder)
     return Section("Resources", blocks, published=True)
 

@@ -57,7 +57,8 @@ class Truth:
 
     Latency is log-normal with `latency_median_ms` and `latency_sigma`. `plants` turns
     on deliberate errors, such as lost orders. `orders_per_s_max` limits the throughput
-    by queueing orders; 0 means no limit.
+    by queueing orders; 0 means no limit. The queue also stalls at random, on average
+    every `stall_every_s` seconds, for up to `stall_ms`.
     """
 
     latency_median_ms: float = 0.0
@@ -65,6 +66,8 @@ class Truth:
     plants: bool = False
     seed: int = 1
     orders_per_s_max: float = 0.0
+    stall_every_s: float = 0.0
+    stall_ms: float = 0.0
 
     def plant(self, arrival: int) -> str:
         """Return the error to inject into the n-th new order (n = `arrival`), or ""."""
@@ -93,6 +96,31 @@ class Delays:
         return self._truth.latency_median_ms * factor
 
 
+class OrderQueue:
+    """A queue that serves a limited number of orders per second, and stalls at random.
+    It works off the orders that it was due to serve during a stall when the stall ends.
+    """
+
+    def __init__(self, truth: Truth) -> None:
+        self._truth = truth
+        self._random = Random(f"{truth.seed}/stalls")
+        self._free_at_s = 0.0
+        self._stall: tuple[float, float] | None = None
+
+    def served_at_s(self, now_s: float) -> float:
+        """Return when an order that arrives at `now_s` is served."""
+        truth, start_s = self._truth, max(self._free_at_s, now_s)
+        self._free_at_s = start_s + 1 / truth.orders_per_s_max
+        if not truth.stall_every_s:
+            return start_s
+        begin_s, end_s = self._stall or (now_s, now_s)
+        while end_s <= start_s:
+            begin_s = end_s + self._random.expovariate(1 / truth.stall_every_s)
+            end_s = begin_s + self._random.uniform(0, truth.stall_ms / 1000)
+        self._stall = begin_s, end_s
+        return end_s if begin_s <= start_s else start_s
+
+
 class Shop:
     """The fake shop's orders, kept in memory and on disk, with deliberate errors."""
 
@@ -107,7 +135,7 @@ class Shop:
         self._answers = {o["reference"]: o for o in self.orders}
         self._plants: dict[str, str] = {}
         self._arrivals = 0
-        self._free_at_s = 0.0
+        self._queue = OrderQueue(truth)
         self._file: IO[str] = self._orders_path.open("a")
         self._log: IO[str] = (folder / "truth.jsonl").open("a")
 
@@ -117,9 +145,7 @@ class Shop:
         """
         began_ns, ms = time.monotonic_ns(), self._delays.next_ms()
         if reference and self._truth.orders_per_s_max:
-            start_s = max(self._free_at_s, began_ns / 1e9)
-            self._free_at_s = start_s + 1 / self._truth.orders_per_s_max
-            ms += start_s * 1000 - began_ns / 1e6
+            ms += self._queue.served_at_s(began_ns / 1e9) * 1000 - began_ns / 1e6
         if ms:
             await asyncio.sleep(ms / 1000)
         waited_ms = (time.monotonic_ns() - began_ns) / 1e6

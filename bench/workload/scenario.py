@@ -61,6 +61,7 @@ FAULTS_OF_VALIDATORS = kinds_requiring(*VALIDATOR_TOOLS)
 LOAD_S_MAX = 24 * 3600.0
 RATE_MAX = 100_000.0
 DEATHS_MAX = 100
+SERVER_CORES_MIN = 0.05  # The kernel accepts no quota below 1 ms per period.
 NS_PER_MS = 1_000_000
 LOAD_NAME_OF_KNEE = "knee"
 MAIN_ROLES = ("primary", "validator", "server", "database")
@@ -441,8 +442,9 @@ class KneeSearch:
     factor: Annotated[float, Within(1.01, 10)] = 2.0
     """The factor by which the rate is raised from step to step, until a rate fails."""
     repeats: Annotated[int, Within(1, 9)] = 1
-    """Maximum number of measurements per rate, which must be odd. Their majority
-    decides whether the rate is sustained. The default is 3 unless `size` is `quick`.
+    """Maximum number of valid measurements at each end of the final range, which must
+    be odd. Their majority decides. The default is 3 unless `size` is `quick`. The
+    missed end may always get 3.
     """
     sessions_per_s_min: Rate | None = None
     """The lowest rate to try. The default is a sixteenth of the first rate."""
@@ -456,6 +458,11 @@ class KneeSearch:
     after_trial: bool = False
     """Whether to run the sweep right after the target's first valid trial, reusing its
     processes once they have recovered. Otherwise the sweep starts new processes.
+    """
+    server_cores: Annotated[float, Within(0, 1024)] | None = None
+    """The CPU allowance of each server during the sweep, in cores: at least 0.05, or 0
+    to let the servers share the machine. The default is one core if the machine has
+    enough of them, and otherwise the largest fraction that it can give every server.
     """
 
 
@@ -985,6 +992,10 @@ def _check_sweep(scenario: Scenario) -> Iterator[str]:
         yield ".knee: the sweep starts above its own maximum"
     if knee.start_sessions_per_s < (knee.sessions_per_s_min or 0):
         yield ".knee: the sweep starts below its own minimum"
+    if 0 < (knee.server_cores or 0) < SERVER_CORES_MIN:
+        yield f".knee.server_cores: set at least {SERVER_CORES_MIN}, or 0 for no limit"
+    if knee.server_cores and any(load.of_knee for load in scenario.loads):
+        yield ".knee.server_cores: a load with of_knee needs a sweep without a limit"
     if knee.repeats % 2 == 0:
         yield ".knee.repeats: a majority needs an odd number"
     if scenario.orders_per_session <= 0:
@@ -1087,7 +1098,7 @@ CONSTRAINTS: dict[Check, str] = {
     _check_sessions: "session",
     _check_customers: "customers",
     _check_loads: "load knee",
-    _check_sweep: "knee session",
+    _check_sweep: "knee session load",
     _check_faults: "fault phases site",
     _check_commands: "fault",
 }

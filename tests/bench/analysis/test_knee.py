@@ -6,16 +6,16 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from chandlery.bench.analysis.run import (
+from chandlery.bench.analysis.sweep import (
     ProbeResult,
     Tried,
     backlog_ends,
     judge_probe,
     knee_of,
     next_rate,
+    rate_after,
     settled_rates,
 )
-from chandlery.bench.campaign import rate_after
 from chandlery.bench.results.folder import RawTrial
 from chandlery.bench.workload.scenario import KneeSearch, find_scenario, load_scenario
 from tests.bench.made_run import record
@@ -34,6 +34,7 @@ def probe(
     wait_ms: Callable[[float], float],
     outcome: Callable[[int], str] = lambda number: "ok",
     lag_us: int = 100,
+    scenario=STANDARD,
     **facts: Any,
 ) -> ProbeResult:
     """Return a probe whose order latency is a given function of time."""
@@ -57,7 +58,7 @@ def probe(
     load = {"sessions": 2 * ORDERS, "dropped": 0}
     all_facts = {"sessions_per_s": RATE, "load": load, "given_up_s": None, **facts}
     raw = RawTrial(records, lag, [], [], [], None, all_facts)
-    return judge_probe(raw, STANDARD, 1)
+    return judge_probe(raw, scenario, 1)
 
 
 def test_a_rate_that_is_served_in_time_is_sustained() -> None:
@@ -84,12 +85,25 @@ def test_a_percentile_beyond_the_objective_is_refused() -> None:
     assert found.reasons == ["p99 1200 ms, beyond 1000 ms"]
 
 
-def test_a_target_that_drowns_slowly_is_refused_though_all_is_still_in_time() -> None:
-    found = probe(lambda at_s: 10.0 + 25.0 * at_s)
-    assert found.order_quantile_ms is not None
-    assert found.order_quantile_ms < 1000
+def test_a_standing_queue_fails_a_probe_whose_latency_is_within_the_slo() -> None:
+    strict = dataclasses.replace(STANDARD.objective, order_latency_ms=6000)
+    scenario = dataclasses.replace(STANDARD, objective=strict)
+    found = probe(lambda at_s: 10.0 + 170.0 * at_s, scenario=scenario)
+    assert found.order_quantile_ms < 6000
     (reason,) = found.reasons
     assert reason.startswith("backlog grew from")
+
+
+def test_a_backlog_of_a_few_operations_does_not_fail_a_probe() -> None:
+    found = probe(lambda at_s: 17.0 if at_s < 20 else 170.0)
+    assert (found.backlog_first, found.backlog_last) == pytest.approx((0.7, 6.8), 0.1)
+    assert found.sustained
+
+
+def test_orders_still_queued_at_the_end_do_not_count_as_throughput() -> None:
+    found = probe(lambda at_s: 10.0 + 25.0 * at_s)
+    assert found.goodput_orders_per_s == pytest.approx(40)
+    assert found.orders_per_s == pytest.approx(40 / 1.025, rel=0.01)
 
 
 def test_too_few_orders_carry_no_verdict() -> None:
@@ -113,7 +127,8 @@ def test_a_refusal_counts_only_if_the_generator_is_not_to_blame() -> None:
     fine = probe(lambda at_s: 200.0, lag_us=900_000)
     assert (late.sustained, late.is_valid) == (False, False)
     assert (fine.sustained, fine.is_valid) == (True, True)
-    assert settled_rates([late, late, fine]) == [Tried(RATE, False)]
+    assert settled_rates([late, late, fine]) == [Tried(RATE, True)]
+    assert settled_rates([late, late]) == []
 
 
 def test_the_majority_of_its_probes_decides_a_rate() -> None:
@@ -125,15 +140,13 @@ def test_the_majority_of_its_probes_decides_a_rate() -> None:
     assert settled_rates([fine, fine], 3) == [Tried(RATE, True)]
     assert settled_rates([fine, late, late], 3) == [Tried(RATE, False)]
     assert settled_rates([late, fine, fine], 3) == [Tried(RATE, True)]
-    fast = probe(lambda at_s: 20.0)
-    assert settled_rates([fine, fast], 3) == [], "it is still open at 100 ms"
 
 
-def test_a_miss_by_the_backlog_alone_is_confirmed_even_without_repeats() -> None:
+def test_a_miss_is_confirmed_even_without_repeats() -> None:
     once = dataclasses.replace(STANDARD, knee=KneeSearch(RATE, RATE, probes_max=1))
-    grown, late = probe(lambda at_s: 10.0 + 25.0 * at_s), probe(lambda at_s: 1200.0)
-    assert rate_after(once, [grown]) == RATE
-    assert rate_after(once, [grown, grown]) is rate_after(once, [late]) is None
+    late, fine = probe(lambda at_s: 1200.0), probe(lambda at_s: 200.0)
+    assert rate_after(once, [late]) == rate_after(once, [late, fine]) == RATE
+    assert rate_after(once, [late, late]) is rate_after(once, [fine]) is None
 
 
 def test_a_rate_that_the_generator_did_not_deliver_is_not_sustained() -> None:
@@ -151,7 +164,7 @@ def test_one_pause_is_no_overload_though_orders_pile_up_in_it() -> None:
 def test_a_backlog_counts_what_has_begun_and_is_not_over() -> None:
     records = [record(n, 2500.0) for n in range(100)]  # one every 100 ms
     first, last = backlog_ends(records, 3.0, 9.0)
-    assert first == last == pytest.approx(25, abs=1)
+    assert (first, last) == pytest.approx((25, 25), abs=1)
 
 
 SEARCH = KneeSearch(10.0, 640.0, 1.25, 1.0, 30.0, 20)

@@ -1,0 +1,303 @@
+"""Projects a target's throughput to other numbers and sizes of servers.
+
+    model = fit_model(result, target)
+    limit = model.limit({"web": 8, "balancer": 1, "database": 1}, cores=1.0)
+
+Each role's CPU use is fitted to the run's trials and sustained probes:
+
+    cores per server = fixed cost x events per second + demand x orders per second
+
+On a chain, an event is a block. A chain under load makes fewer and larger blocks, so
+the projection uses the block rate that was measured at the throughput limit. For a
+centralized shop, the fixed cost is per second, and covers health checks and other
+periodic work. Every order is one commit there, so commits are part of the demand. The
+demand also includes the workload's reads.
+
+Web servers, load balancers and edge caches share their demand. The primary database
+does not. Every node of a chain executes every order, but the nodes share the reads. A
+setup reaches its limit when its first server is saturated. Disk, network and locks are
+not modelled.
+
+The error is measured by projecting targets from the model of another target of the same
+architecture, and comparing the result with their own load sweeps.
+
+Source: Denning and Buzen, "The Operational Analysis of Queueing Network Models", 1978
+(service demand law, bottleneck bound).
+"""
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import mean
+
+from chandlery.bench.analysis.run import RunResult, TargetResult, capacity_of
+from chandlery.bench.analysis.sweep import ProbeResult, ServerLoad
+from chandlery.bench.results.folder import SHELF_CPU_MS
+from chandlery.bench.workload.scenario import HOLIDAY, Scenario, loads_of
+
+DAILY_VISITS = (100_000, 1_000_000, 10_000_000)
+PEAK_SESSIONS_PER_VISIT = max(HOLIDAY) / mean(HOLIDAY) / 86_400
+"""The sessions per second at the holiday curve's peak, for each visit per day."""
+VALIDATOR, FOLLOWER = "validator", "follower"
+SHARING_ROLES = ("web", "balancer", "edge", "dns")
+"""The roles whose servers divide all of their work among themselves."""
+ADDED_ROLES = ("web", FOLLOWER)
+"""The roles of which a growing shop adds more servers."""
+SERVERS_MAX = 1000
+
+Counts = Mapping[str, int]
+"""The number of servers of each role."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoleDemand:
+    """The CPU seconds that the servers of one role need.
+
+    Each server pays `fixed_s` per event and `own_s` per order. All servers of the role
+    together pay `shared_s` per order.
+    """
+
+    fixed_s: float
+    own_s: float
+    shared_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Limit:
+    """A projected throughput, and the role that is saturated at it."""
+
+    orders_per_s: float
+    role: str
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """The CPU demand of one measured target.
+
+    `cores` is the size of its servers. `events_per_s` and `usable_share`, the fraction
+    of its allowance that the bottleneck could use, were measured at its limit.
+    """
+
+    target: str
+    counts: Counts
+    cores: float
+    demands: Mapping[str, RoleDemand]
+    events_per_s: float
+    usable_share: float
+
+    def limit(self, counts: Counts, cores: float) -> Limit:
+        """Project the throughput of servers with these counts and this many cores."""
+        limits = [Limit(math.inf, "")]
+        for role, demand in self._demands_for(counts).items():
+            free = self.usable_share * cores - demand.fixed_s * self.events_per_s
+            if (per_order_s := demand.own_s + demand.shared_s / counts[role]) > 0:
+                limits.append(Limit(max(0.0, free) / per_order_s, role))
+        return min(limits, key=lambda limit: limit.orders_per_s)
+
+    def _demands_for(self, counts: Counts) -> dict[str, RoleDemand]:
+        demands = dict(self.demands)
+        if (validator := demands.get(VALIDATOR)) is None:
+            return demands
+        # Each validator handles votes from every other one, in addition to its own.
+        growth = counts[VALIDATOR] / self.counts[VALIDATOR]
+        demands[VALIDATOR] = replace(validator, fixed_s=validator.fixed_s * growth)
+        if FOLLOWER in counts and FOLLOWER not in demands:
+            demands[FOLLOWER] = replace(validator, fixed_s=0.0)
+            demands[VALIDATOR] = replace(demands[VALIDATOR], shared_s=0.0)
+        return demands
+
+    def can_project(self, other: "Model") -> bool:
+        """Return whether `other` has this architecture, but other counts or sizes."""
+        if (other.counts, other.cores) == (self.counts, self.cores):
+            return False
+        if VALIDATOR in self.counts:
+            return other.counts.keys() >= self.counts.keys()
+        return self.scaled(1) == other.scaled(1)
+
+    def scaled(self, count: int) -> Counts:
+        """Return this target's counts, with `count` web servers or followers."""
+        return {r: count if r in ADDED_ROLES else n for r, n in self.counts.items()}
+
+
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    """The CPU use of a target's servers at one steady load."""
+
+    orders_per_s: float
+    events_per_s: float
+    servers: Sequence[ServerLoad]
+
+    def cores_of(self, role: str) -> float:
+        """Return the CPU use of one server of a role. Of databases, only the primary
+        matters, which is the busiest.
+        """
+        cores = [server.cores for server in self.servers if server.role == role]
+        return max(cores) if role == "database" else mean(cores)
+
+
+def fit_model(result: RunResult, target: TargetResult) -> Model | None:
+    """Fit a target's model. Return None unless its servers had an allowance and its
+    sweep found both ends of the range.
+    """
+    capacity = capacity_of(result, target)
+    bottleneck = capacity and capacity.bottleneck
+    if capacity is None or bottleneck is None or not bottleneck.allowance:
+        return None
+    probes = [probe for probe in target.probes if probe.sustained and probe.servers]
+    top = [p for p in probes if p.sessions_per_s == capacity.sessions_per_s]
+    if not top:
+        return None
+    counts = Counter(server.role for server in top[0].servers)
+    is_chain = VALIDATOR in counts
+    at_limit = [_probe_sample(probe, is_chain) for probe in top]
+    samples = [_probe_sample(probe, is_chain) for probe in probes]
+    samples += _trial_samples(result.scenario, target, is_chain)
+    reader = FOLLOWER if FOLLOWER in counts else VALIDATOR
+    read_s = _read_demand_s(result.scenario, target)
+    demands = {}
+    for role, count in counts.items():
+        fixed_s = _fixed_cost_s(samples, role)
+        total_s = count * mean(
+            max(0.0, one.cores_of(role) - fixed_s * one.events_per_s) / one.orders_per_s
+            for one in at_limit
+        )
+        shared_s = total_s if role in SHARING_ROLES else 0.0
+        if role == reader:
+            shared_s = min(total_s, read_s)
+        demands[role] = RoleDemand(fixed_s, (total_s - shared_s) / count, shared_s)
+    events_per_s = mean(one.events_per_s for one in at_limit)
+    usable = min(1.0, bottleneck.cores / bottleneck.allowance)
+    return Model(
+        target.name, dict(counts), bottleneck.allowance, demands, events_per_s, usable
+    )
+
+
+def _probe_sample(probe: ProbeResult, is_chain: bool) -> _Sample:
+    events_per_s = probe.blocks_per_s if is_chain else 1.0
+    return _Sample(probe.orders_per_s, events_per_s, probe.servers)
+
+
+def _trial_samples(
+    scenario: Scenario, target: TargetResult, is_chain: bool
+) -> Iterator[_Sample]:
+    """Yield a sample from the first trial of each load that has the sweep's mix."""
+    for load in (load for load in loads_of(scenario) if not load.steps):
+        for cost in (trial.cost for trial in target.at(load.name)[:1]):
+            if cost is not None:
+                seconds = cost.seconds
+                yield _Sample(
+                    cost.orders / seconds,
+                    cost.blocks / seconds if is_chain else 1.0,
+                    [
+                        ServerLoad(part.name, part.role, part.cpu_s / seconds)
+                        for part in cost.components
+                    ],
+                )
+
+
+def _fixed_cost_s(samples: Sequence[_Sample], role: str) -> float:
+    """Return a role's CPU seconds per event, by least squares. Return 0 if the samples
+    cannot separate this cost from the demand per order.
+    """
+    xx = sum(s.orders_per_s**2 for s in samples)
+    ee = sum(s.events_per_s**2 for s in samples)
+    xe = sum(s.orders_per_s * s.events_per_s for s in samples)
+    xc = sum(s.orders_per_s * s.cores_of(role) for s in samples)
+    ec = sum(s.events_per_s * s.cores_of(role) for s in samples)
+    if math.isclose(xx * ee, xe * xe, rel_tol=1e-3):
+        return 0.0
+    return max(0.0, (xx * ec - xe * xc) / (xx * ee - xe * xe))
+
+
+def _read_demand_s(scenario: Scenario, target: TargetResult) -> float:
+    """Return the CPU seconds of the catalogue reads that accompany one order."""
+    measured = (
+        t.facts.get("provisioning", {}).get(SHELF_CPU_MS) for t in target.trials
+    )
+    read_ms: float = next(filter(None, measured), 0.0)
+    reads = sum(kind.weight * kind.steps.count("browse") for kind in scenario.sessions)
+    orders = sum(k.weight * k.steps.count("place_order") for k in scenario.sessions)
+    return read_ms / 1000 * reads / orders
+
+
+def models_of(result: RunResult) -> list[Model]:
+    """Return the model of each target that has one, in the run's order."""
+    models = (fit_model(result, target) for target in result.targets)
+    return [model for model in models if model is not None]
+
+
+@dataclass(frozen=True, slots=True)
+class Validation:
+    """A projection of a target from the model of another, and the target's measured
+    throughput, which is the middle of its range.
+    """
+
+    target: str
+    fitted_on: str
+    projected_orders_per_s: float
+    measured_orders_per_s: float
+
+    @property
+    def error(self) -> float:
+        """The relative error, which is positive if the projection was too high."""
+        return self.projected_orders_per_s / self.measured_orders_per_s - 1
+
+
+def validations_of(result: RunResult) -> Iterator[Validation]:
+    """Project each target from the first earlier target of the same architecture."""
+    models, targets = models_of(result), {t.name: t for t in result.targets}
+    for number, model in enumerate(models):
+        source = next((one for one in models[:number] if one.can_project(model)), None)
+        measured = capacity_of(result, targets[model.target])
+        if source is not None and measured is not None and measured.refused_per_s:
+            projected = source.limit(model.counts, model.cores).orders_per_s
+            middle = (measured.orders_per_s + measured.refused_per_s) / 2
+            yield Validation(model.target, source.target, projected, middle)
+
+
+@dataclass(frozen=True, slots=True)
+class Projection:
+    """What one architecture can carry on servers with `cores` cores.
+
+    `servers` maps each of DAILY_VISITS to the number of servers that its holiday peak
+    needs, or to None if no number is enough. At `visits_per_day_max`, the role
+    `bottleneck` is saturated, and adding servers gains nothing.
+    """
+
+    target: str
+    cores: float
+    servers: dict[int, int | None]
+    visits_per_day_max: float
+    bottleneck: str
+
+
+def projections_of(result: RunResult, cores: float) -> Iterator[Projection]:
+    """Project each architecture of a run from its largest measured target. No setup has
+    fewer servers than the smallest measured one.
+    """
+    groups: dict[frozenset[tuple[str, int]], list[Model]] = {}
+    for model in models_of(result):
+        groups.setdefault(frozenset(model.scaled(1).items()), []).append(model)
+    peak_orders = PEAK_SESSIONS_PER_VISIT * result.scenario.orders_per_session
+    for models in groups.values():
+        model = max(models, key=lambda one: one.cores * sum(one.counts.values()))
+        added = [n for one in models for r, n in one.counts.items() if r in ADDED_ROLES]
+        # Several web servers need a load balancer.
+        can_grow = "balancer" in model.counts or FOLLOWER in model.counts
+        first = min(added, default=1)
+        setups = [*map(model.scaled, range(first, SERVERS_MAX if can_grow else 2))]
+        servers = {
+            visits: _servers_for(model, setups, cores, visits * peak_orders)
+            for visits in DAILY_VISITS
+        }
+        limit = model.limit(setups[-1], cores)
+        visits_max = limit.orders_per_s / peak_orders
+        yield Projection(model.target, cores, servers, visits_max, limit.role)
+
+
+def _servers_for(
+    model: Model, setups: Sequence[Counts], cores: float, orders_per_s: float
+) -> int | None:
+    enough = (s for s in setups if model.limit(s, cores).orders_per_s >= orders_per_s)
+    return next((sum(counts.values()) for counts in enough), None)

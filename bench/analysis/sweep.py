@@ -1,0 +1,473 @@
+"""Judges the probes of a load sweep, and chooses the rate of the next one.
+
+    while (rate := rate_after(scenario, probes)) is not None:
+        probes.append(judge_probe(measure(rate), scenario, len(probes) + 1))
+    capacity = capacity_from(probes, scenario.orders_per_session)
+
+The sweep finds the maximum sustained throughput (the "knee") with short measurements at
+fixed rates ("probes"). A probe is sustained if 99.9 % of its orders were acknowledged,
+orders and whole sessions met the latency SLO, and no standing queue built up. The
+result is a range from the highest sustained rate to the lowest missed one. Only valid
+probes vote, and only the two ends of the range are measured repeatedly.
+
+Source: Nichols and Jacobson, "Controlling Queue Delay", 2012 (a standing queue shows in
+the minimum queue length, which bursts do not raise).
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import median
+from typing import Any
+
+from chandlery.bench.analysis.cost import used
+from chandlery.bench.analysis.objective import PAUSE_SHARE, judge
+from chandlery.bench.analysis.statistics import LatencyHistogram, rank_quantile_ms
+from chandlery.bench.analysis.trial import USUAL, Gate, LimitHit, gates, hits_of
+from chandlery.bench.results.allowance import SERVER_CORES
+from chandlery.bench.results.folder import NS_PER_S, RawTrial, Record
+from chandlery.bench.workload.scenario import KneeSearch, Scenario, probe_scenario
+
+HALVINGS_DOWN = 4
+"""By default, the sweep goes down to the first rate halved this many times."""
+GOODPUT_SHARE = 0.999
+FAST_MS = 100.0
+"""Reports give the maximum throughput at this latency limit, in addition to the maximum
+throughput at the SLO's limit.
+"""
+GENERATOR_CPU, CPU_SUPPLY = "generator CPU", "CPU supply"
+SATURATED_SHARE = 0.9
+"""A server or a machine is saturated if it uses this fraction of its CPU."""
+QUEUE_SHARE = 0.25
+"""A standing queue counts once it adds this fraction of the SLO's latency limit."""
+BACKLOG_SIGMAS = 2.0
+"""A standing queue counts only if it also exceeds the random variation in the number of
+arrivals by this many standard deviations.
+"""
+MISS_REPEATS = 3
+"""The upper end of the range needs a majority of at least this many probes, because one
+stall can make a probe miss, whereas nothing makes a target faster by chance.
+"""
+INVALID_MAX = 2
+"""After this many invalid probes, a rate counts as not measurable on this machine."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServerLoad:
+    """The CPU that one server used during a probe, and its allowance, in cores."""
+
+    name: str
+    role: str
+    cores: float
+    allowance: float | None = None
+
+    @property
+    def utilization(self) -> float | None:
+        """The fraction of its allowance that the server used, if it had one."""
+        return self.cores / self.allowance if self.allowance else None
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeResult:
+    """The result of a probe, which is one fixed-rate measurement of the load sweep.
+
+    `reasons` says why the rate was not sustained, and is empty if it was.
+    `backlog_first` is the typical number of operations in progress in the first third
+    of the measurement, and `backlog_last` is the smallest number in the last third.
+    `goodput_orders_per_s` counts all acknowledged orders, and `completed_orders_per_s`
+    only those acknowledged before the probe ended. `machine_share` is the fraction of
+    the machine's CPU that all programs used together.
+    """
+
+    number: int
+    sessions_per_s: float
+    offered_orders_per_s: float
+    goodput_orders_per_s: float
+    order_p50_ms: float | None
+    order_quantile_ms: float | None
+    backlog_first: float
+    backlog_last: float
+    given_up_s: float | None
+    gates: list[Gate]
+    reasons: list[str]
+    limits_hit: list[LimitHit] = field(default_factory=list)
+    completed_orders_per_s: float | None = None
+    servers: list[ServerLoad] = field(default_factory=list)
+    machine_share: float | None = None
+    blocks_per_s: float = 0.0
+
+    @property
+    def sustained(self) -> bool:
+        """Whether the target sustained the offered rate."""
+        return not self.reasons
+
+    def meets(self, latency_ms: float) -> bool:
+        """True if the rate was sustained and the order latency at the SLO's quantile
+        was at most `latency_ms`.
+        """
+        return self.sustained and (self.order_quantile_ms or 0.0) <= latency_ms
+
+    @property
+    def orders_per_s(self) -> float:
+        """The throughput. A short probe can meet the SLO slightly above the target's
+        capacity, so orders that were still queued at its end do not count.
+        """
+        completed = self.completed_orders_per_s
+        return min(self.goodput_orders_per_s, completed or math.inf)
+
+    @property
+    def verdict(self) -> str:
+        """The rate and its outcome, for progress output."""
+        how = "; ".join(self.reasons)
+        if self.sustained:
+            how = f"sustained {self.orders_per_s:.0f} orders/s"
+        elif not self.is_valid:
+            how += f" (invalid: {self.disturbance})"
+        return f"{self.sessions_per_s:g} sessions/s: {how}"
+
+    @property
+    def generator_cpu_share(self) -> float | None:
+        """The load generator's CPU use in its busiest second, in cores."""
+        return next((g.found for g in self.gates if g.name == GENERATOR_CPU), None)
+
+    @property
+    def disturbance(self) -> str:
+        """What other than the target may have limited this probe, or ""."""
+        failed = {gate.name for gate in self.gates if not gate.holds}
+        if CPU_SUPPLY in failed:
+            return "machine out of CPU"
+        return "generator at its limit" if failed else ""
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether this measurement can be trusted. A sustained rate always can, because
+        neither a late load generator nor a busy machine makes a target faster.
+        """
+        return self.sustained or not self.disturbance
+
+
+# Judging one probe
+
+
+def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
+    """Judge whether the target sustained the rate of one load sweep measurement."""
+    rate = float(raw.facts["sessions_per_s"])
+    probe = probe_scenario(scenario, rate)
+    objective, given_up_s = probe.objective, raw.facts.get("given_up_s")
+    end_s = probe.phases.load_s if given_up_s is None else float(given_up_s)
+    start_s = min(probe.phases.warmup_s, end_s)
+    start_ns, end_ns = start_s * NS_PER_S, end_s * NS_PER_S
+    seconds = max(end_s - start_s, 1e-9)
+    measured = [r for r in raw.records if start_ns <= r.intended_ns < end_ns]
+    orders = [r for r in measured if r.operation == "place_order"]
+    good = sum(record.outcome == "ok" for record in orders)
+    latencies_ns = [r.latency_ns for r in orders if r.outcome != "failed"]
+    histogram = LatencyHistogram.of(latencies_ns)
+    quantile_ms = histogram.quantile_ms(objective.order_quantile)
+    planned = scenario.knee and scenario.knee.orders
+    if quantile_ms is None and planned and len(latencies_ns) >= planned / 2:
+        quantile_ms = rank_quantile_ms(latencies_ns, objective.order_quantile)
+    judged = judge(objective, measured, raw.lag)
+    first, last = backlog_ends(raw.records, start_s, end_s)
+    # Allow the load generator a scheduling delay of PAUSE_SHARE times the SLO's latency
+    # limit, whatever the scenario says. A smaller delay could not explain a missed SLO.
+    limits = replace(USUAL, lag_p99_ms=PAUSE_SHARE * objective.order_latency_ms)
+    checked = gates(raw, measured, probe.phases, limits)
+    reasons = _reasons(probe, raw.facts, (len(orders), good), quantile_ms)
+    reasons = reasons or [*(judged.misses if judged.held is False else ())]
+    if last - first > _backlog_max(len(measured), seconds, objective.order_latency_ms):
+        reasons.append(f"backlog grew from {first:.0f} to {last:.0f} operations")
+    reasons += [g.sentence for g in checked if g.unit == "of all" and not g.holds]
+    servers, machine_share = _cpu_use(raw, start_ns, end_ns)
+    blocks = sum(start_ns <= b.get("final_ns", -1) < end_ns for b in raw.observations)
+    return ProbeResult(
+        number=number,
+        sessions_per_s=rate,
+        offered_orders_per_s=len(orders) / seconds,
+        goodput_orders_per_s=good / seconds,
+        order_p50_ms=histogram.quantile_ms(0.5),
+        order_quantile_ms=quantile_ms,
+        backlog_first=first,
+        backlog_last=last,
+        given_up_s=given_up_s,
+        gates=checked + _supply_gates(servers, machine_share),
+        reasons=reasons,
+        limits_hit=hits_of(raw),
+        completed_orders_per_s=_completed_per_s(raw.records, start_ns, end_ns),
+        servers=servers,
+        machine_share=machine_share,
+        blocks_per_s=blocks / seconds,
+    )
+
+
+def _completed_per_s(
+    records: Sequence[Record], start_ns: float, end_ns: float
+) -> float:
+    """Return the rate at which the orders of a period were completed within it. No
+    order can complete sooner than the fastest one did, so that time is left out.
+    """
+    orders = [r for r in records if r.operation == "place_order" and r.outcome == "ok"]
+    done = sum(start_ns <= r.intended_ns and r.final_ns < end_ns for r in orders)
+    if not done:
+        return 0.0
+    shortest_ns = min(record.latency_ns for record in orders)
+    return (done - 1) * NS_PER_S / (end_ns - start_ns - shortest_ns)
+
+
+def _reasons(
+    scenario: Scenario,
+    facts: Mapping[str, Any],
+    counts: tuple[int, int],
+    quantile_ms: float | None,
+) -> list[str]:
+    offered, good = counts
+    objective = scenario.objective
+    name = f"p{objective.order_quantile * 100:g}"
+    found = []
+    if facts.get("given_up_s") is not None:
+        found.append(
+            f"given up after {facts['given_up_s']:.0f} s: too many orders took over "
+            f"{objective.order_latency_ms:g} ms"
+        )
+    if offered == 0 or good < GOODPUT_SHARE * offered:
+        found.append(f"{good} of {offered} offered orders were acknowledged")
+    if quantile_ms is None and not found:
+        found.append(f"{offered} orders are too few for a {name}")
+    if quantile_ms is not None and quantile_ms > objective.order_latency_ms:
+        found.append(
+            f"{name} {quantile_ms:.0f} ms, beyond {objective.order_latency_ms:g} ms"
+        )
+    return found
+
+
+def _backlog_max(operations: int, seconds: float, slo_ms: float) -> float:
+    """Return the number of operations by which a healthy target's backlog may grow."""
+    in_queue = QUEUE_SHARE * slo_ms / 1000 * operations / seconds
+    return max(in_queue, BACKLOG_SIGMAS * math.sqrt(operations))
+
+
+def backlog_ends(
+    records: Sequence[Record], start_s: float, end_s: float
+) -> tuple[float, float]:
+    """Return the typical number of operations in progress in the first third of a
+    period, and the smallest number in its last third.
+
+    Both come from per-second averages. A queue that a stall or a burst has caused
+    drains again, so it does not raise the second value.
+    """
+    origin_ns = round(start_s * NS_PER_S)
+    averages = [0.0] * max(1, math.floor(end_s - start_s))
+    for record in records:
+        begun_ns = max(record.intended_ns - origin_ns, 0)
+        ended_ns = min(record.final_ns - origin_ns, len(averages) * NS_PER_S)
+        while begun_ns < ended_ns:
+            second = begun_ns // NS_PER_S
+            until_ns = min(ended_ns, (second + 1) * NS_PER_S)
+            averages[second] += (until_ns - begun_ns) / NS_PER_S
+            begun_ns = until_ns
+    third = max(1, len(averages) // 3)
+    return median(averages[:third]), min(averages[-max(2, third) :])
+
+
+def _cpu_use(
+    raw: RawTrial, start_ns: float, end_ns: float
+) -> tuple[list[ServerLoad], float | None]:
+    """Return each server's CPU use in a period, and how busy the machine was."""
+    samples = [
+        line
+        for line in raw.components
+        if line["components"] and line["at_ns"] >= start_ns
+        if line["at_ns"] <= end_ns or line["label"] == "baseline_end"
+    ]
+    if len(samples) < 2:
+        return [], None
+    first, last = samples[0], samples[-1]
+    servers = [
+        ServerLoad(name, u.role, u.cpu_s / u.seconds, raw.facts.get(SERVER_CORES))
+        for name, u in used(first, last).items()
+    ]
+    if "machine" not in first:
+        return servers, None
+    seconds = (last["at_ns"] - first["at_ns"]) / NS_PER_S
+    busy_s = last["machine"]["cpu_s"] - first["machine"]["cpu_s"]
+    return servers, busy_s / seconds / last["machine"]["cores"]
+
+
+def _supply_gates(
+    servers: Sequence[ServerLoad], machine_share: float | None
+) -> list[Gate]:
+    """Return the check that the machine could supply the servers' allowances. It fails
+    if the machine was saturated before any server had used up its own allowance.
+    """
+    shares = [s.utilization for s in servers if s.utilization is not None]
+    if not shares or machine_share is None or max(shares) >= SATURATED_SHARE:
+        return []
+    return [Gate(CPU_SUPPLY, machine_share, SATURATED_SHARE, "of the machine in use")]
+
+
+# Choosing the next rate
+
+
+@dataclass(frozen=True, slots=True)
+class Tried:
+    """One rate of the load sweep, and whether it was sustained."""
+
+    sessions_per_s: float
+    sustained: bool
+
+
+def knee_of(tried: Sequence[Tried]) -> float | None:
+    """Return the highest sustained rate that is lower than every rate that failed, or
+    None if there is no such rate.
+    """
+    limit = lowest_refused(tried) or math.inf
+    held = (t.sessions_per_s for t in tried if t.sustained and t.sessions_per_s < limit)
+    return max(held, default=None)
+
+
+def lowest_refused(tried: Sequence[Tried]) -> float | None:
+    """Return the lowest rate that was not sustained, or None if all were."""
+    return min((t.sessions_per_s for t in tried if not t.sustained), default=None)
+
+
+def next_rate(search: KneeSearch, tried: Sequence[Tried]) -> float | None:
+    """Return the next new rate to try, or None if the range is narrow enough."""
+    if not tried:
+        return search.start_sessions_per_s
+    if len(tried) >= search.probes_max:
+        return None
+    held, refused = knee_of(tried), lowest_refused(tried)
+    if refused is None:
+        assert held is not None, "what was not refused was sustained"
+        if held >= search.sessions_per_s_max:
+            return None
+        return min(search.factor * held, search.sessions_per_s_max)
+    if held is None:
+        lower = refused / search.factor
+        floor = search.start_sessions_per_s / 2**HALVINGS_DOWN
+        return lower if lower >= (search.sessions_per_s_min or floor) else None
+    is_close = round(refused / held, 9) <= search.resolution
+    return None if is_close else (held + refused) / 2
+
+
+def by_rate(probes: Sequence[ProbeResult]) -> dict[float, list[ProbeResult]]:
+    """Group the load sweep's measurements by rate, in the order of the sweep."""
+    found: dict[float, list[ProbeResult]] = {}
+    for probe in probes:
+        found.setdefault(probe.sessions_per_s, []).append(probe)
+    return found
+
+
+def lead_of(probes: Sequence[ProbeResult], latency_ms: float = math.inf) -> int:
+    """Return the number of valid probes that passed, minus the number that failed. To
+    pass, a probe must sustain its rate with a latency of at most `latency_ms`.
+    """
+    return sum(1 if p.meets(latency_ms) else -1 for p in probes if p.is_valid)
+
+
+def _is_settled(probes: Sequence[ProbeResult], repeats: int) -> bool:
+    """Return whether the majority of up to `repeats` valid probes is known."""
+    return abs(lead_of(probes)) > max(0, repeats - sum(p.is_valid for p in probes))
+
+
+def settled_rates(probes: Sequence[ProbeResult], repeats: int = 1) -> list[Tried]:
+    """Return the rates at which the majority of `repeats` valid probes is known."""
+    return [
+        Tried(rate, lead_of(those) > 0)
+        for rate, those in by_rate(probes).items()
+        if _is_settled(those, repeats)
+    ]
+
+
+def rate_after(scenario: Scenario, probes: Sequence[ProbeResult]) -> float | None:
+    """Return the rate of the sweep's next probe, or None if the sweep is finished.
+
+    One valid probe per rate narrows the range. Its two ends are then repeated, and the
+    search continues if that overturns one of them.
+    """
+    search, rates = scenario.knee, by_rate(probes)
+    assert search is not None, "the scenario was checked when it was read"
+
+    def needs_probe(rate: float, repeats: int) -> bool:
+        invalid = sum(not probe.is_valid for probe in rates[rate])
+        return invalid < INVALID_MAX and not _is_settled(rates[rate], repeats)
+
+    if undecided := [rate for rate in rates if needs_probe(rate, 1)]:
+        return undecided[0]
+    # A rate that cannot be measured bounds the search as a missed rate does.
+    tried = [Tried(rate, lead_of(those) > 0) for rate, those in rates.items()]
+    if (new_rate := next_rate(search, tried)) is not None:
+        return new_rate
+    ends = (
+        (lowest_refused(tried), max(MISS_REPEATS, search.repeats)),
+        (knee_of(tried), search.repeats),
+    )
+    return next((r for r, repeats in ends if r and needs_probe(r, repeats)), None)
+
+
+# The result of a sweep
+
+
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """The maximum sustained throughput at one latency limit.
+
+    The `refused_*` fields describe the next higher rate, which the target missed. They
+    are None if the throughput is only a lower bound, and `undecided` then says why.
+    `generator_cpu_share` is the load generator's CPU use in cores, if the generator was
+    the reason. `bottleneck` is the busiest server at the limit.
+    """
+
+    sessions_per_s: float
+    orders_per_s: float
+    refused_sessions_per_s: float | None
+    refused_per_s: float | None
+    generator_cpu_share: float | None = None
+    undecided: str = ""
+    bottleneck: ServerLoad | None = None
+
+
+def capacity_from(
+    probes: Sequence[ProbeResult],
+    orders_per_session: float,
+    latency_ms: float = math.inf,
+) -> Capacity | None:
+    """Return the maximum throughput within both the SLO and the latency limit
+    `latency_ms`, or None if no measured rate qualifies.
+    """
+    rates, knee = by_rate(probes), knee_of(settled_rates(probes)) or 0.0
+    met = [r for r in rates if r <= knee and lead_of(rates[r], latency_ms) > 0]
+    if not met:
+        return None
+    rate = max(met)
+    done = median(p.orders_per_s for p in rates[rate] if p.meets(latency_ms))
+    above = min((other for other in rates if other > rate), default=None)
+    if above is None:
+        return Capacity(rate, done, None, None, undecided="no higher rate was tried")
+    missed = [probe for probe in rates[above] if not probe.meets(latency_ms)]
+    if undecided := undecided_reason(rates[above], latency_ms):
+        late = [p for p in missed if p.disturbance.startswith("generator")]
+        share = max((p.generator_cpu_share or 0.0 for p in late), default=None)
+        return Capacity(rate, done, None, None, share, undecided)
+    valid = [probe for probe in missed if probe.is_valid]
+    # Arrivals are random, so a probe may have offered more than its nominal rate.
+    offered = (p.offered_orders_per_s for p in valid if p.given_up_s is None)
+    refused = max(above * orders_per_session, done, *offered)
+    return Capacity(rate, done, above, refused, bottleneck=bottleneck_of(valid))
+
+
+def undecided_reason(probes: Sequence[ProbeResult], latency_ms: float) -> str:
+    """Return why the probes at one rate do not show that the target missed it, or "" if
+    they do. A probe that was only slower than `latency_ms` must be undisturbed too.
+    """
+    passed = sum(probe.meets(latency_ms) for probe in probes)
+    missed = [probe.disturbance for probe in probes if not probe.meets(latency_ms)]
+    if missed.count("") > passed:
+        return ""
+    return max(missed, default="") or "its probes disagreed"
+
+
+def bottleneck_of(probes: Sequence[ProbeResult]) -> ServerLoad | None:
+    """Return the server that used the most CPU in any of the probes."""
+    servers = (server for probe in probes for server in probe.servers)
+    return max(servers, key=lambda server: server.cores, default=None)

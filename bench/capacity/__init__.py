@@ -1,0 +1,1 @@
+"""Gives every server of a load sweep the same amount of CPU."""

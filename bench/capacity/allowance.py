@@ -1,0 +1,152 @@
+"""Chooses the CPU allowance of a run's servers, and enforces it during probes.
+
+    allowance = plan_allowance(servers=7)
+    with CpuLimiter(allowance) as limiter:
+        with limiter.limited({"db1": pids, "app1": other_pids}):
+            ...  # the load
+
+On one machine, the servers of a large setup would compete for the cores that a small
+setup has to itself. With an equal allowance, each server behaves like a machine of its
+own, as Mininet's CPU-limited hosts do. A server gets whole cores if the machine has
+enough of them, and otherwise a fraction of a core through the kernel's CPU quota.
+"""
+
+import math
+import os
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Self
+
+import psutil
+
+from chandlery.bench.capacity.quota import (
+    QuotaGroups,
+    QuotaUnavailable,
+    find_hierarchy,
+    prepare_quota,
+)
+from chandlery.bench.results.allowance import AFFINITY, QUOTA, Allowance
+from chandlery.bench.results.folder import usable_cores
+
+TOPOLOGY = Path("/sys/devices/system/cpu")
+GENERATOR_SHARE = 0.25
+"""The fraction of the machine that quotas leave to the load generator."""
+STEP_CORES = 0.05
+"""Quotas are rounded down to a multiple of this, so that similar runs agree."""
+CORES_MIN = 0.1
+"""The smallest automatic quota. Below it, health checks would use most of a server."""
+
+Processes = Mapping[str, Collection[int]]
+"""The process ids of each server, by name. Their descendants belong to them too."""
+
+
+def plan_allowance(servers: int, cores: float | None = None) -> Allowance:
+    """Choose the allowance for a run whose largest target has `servers` servers of the
+    standard size. `cores` is the allowance that the scenario asks for, if any.
+    """
+    if not hasattr(os, "sched_setaffinity"):
+        return Allowance(reason="limiting a server's CPU needs Linux")
+    inherited = _inherited_quota()
+    machine = min(len(usable_cores()), inherited or math.inf)
+    whole = cores or 1.0
+    spare = min(len(physical_cores()), machine) - servers * whole
+    if float(whole).is_integer() and spare >= 1:
+        return Allowance(AFFINITY, whole, spare, "")
+    fair = machine * (1 - GENERATOR_SHARE) / servers
+    steps = math.floor(round(fair / STEP_CORES, 6))
+    cores = cores or min(1.0, max(CORES_MIN, round(steps * STEP_CORES, 2)))
+    try:
+        prepare_quota(cores)
+    except QuotaUnavailable as unavailable:
+        needed = math.ceil(servers * whole + 1)
+        return Allowance(reason=f"{unavailable}, and affinity needs {needed} cores")
+    return Allowance(QUOTA, cores, max(0.0, round(machine - servers * cores, 2)), "")
+
+
+def _inherited_quota() -> float | None:
+    try:
+        return find_hierarchy().inherited_cores()
+    except (QuotaUnavailable, OSError):
+        return None
+
+
+def physical_cores() -> list[int]:
+    """Return one usable hardware thread of each physical core. Two threads of one core
+    slow each other down, so they cannot serve as separate machines.
+    """
+    threads: dict[str, int] = {}
+    for number in sorted(usable_cores()):
+        siblings = TOPOLOGY / f"cpu{number}" / "topology" / "thread_siblings_list"
+        core = siblings.read_text() if siblings.exists() else str(number)
+        threads.setdefault(core, number)
+    return list(threads.values())
+
+
+class CpuLimiter:
+    """Holds the servers of one running target to an allowance. `size` is the size of
+    these servers, as a multiple of the standard size.
+    """
+
+    def __init__(self, allowance: Allowance, size: int = 1) -> None:
+        self.cores = allowance.cores * size
+        self._method = allowance.method
+        self._groups: QuotaGroups | None = None
+        self._stack = ExitStack()
+
+    def __enter__(self) -> Self:
+        if self._method == QUOTA:
+            self._groups = self._stack.enter_context(QuotaGroups(find_hierarchy()))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    @contextmanager
+    def limited(self, servers: Processes) -> Iterator[None]:
+        """Limit the servers while the `with` block runs. Raises OSError."""
+        with ExitStack() as undo:
+            if (groups := self._groups) is None:
+                self._pin(servers, undo)
+            else:
+                for name, pids in servers.items():
+                    for found in _generations(pids):
+                        groups.add(name, found)
+                    undo.callback(groups.limit, name, None)
+                    groups.limit(name, self.cores)
+            yield
+
+    def _pin(self, servers: Processes, undo: ExitStack) -> None:
+        """Give each server its own cores, and the rest to the benchmark itself."""
+        cores, each = physical_cores(), int(self.cores)
+        ours, usable = [os.getpid()], sorted(usable_cores())
+        undo.callback(_set_affinity, ours, usable)
+        _set_affinity(ours, cores[len(servers) * each :])
+        for number, pids in enumerate(servers.values()):
+            undo.callback(_set_affinity, pids, usable)
+            _set_affinity(pids, cores[number * each : (number + 1) * each])
+
+
+def _generations(roots: Collection[int]) -> Iterator[set[int]]:
+    """Yield processes and their descendants, and then those forked meanwhile."""
+    seen: set[int] = set()
+    while True:
+        found = set()
+        for pid in roots:
+            with suppress(psutil.NoSuchProcess):
+                children = psutil.Process(pid).children(recursive=True)
+                found |= {pid, *(child.pid for child in children)}
+        if found <= seen:
+            return
+        yield found - seen
+        seen |= found
+
+
+def _set_affinity(roots: Collection[int], cores: Sequence[int]) -> None:
+    """Restrict every thread of the processes and their descendants to `cores`."""
+    for pids in _generations(roots):
+        for pid in pids:
+            with suppress(FileNotFoundError):  # The process has exited.
+                for thread in os.listdir(f"/proc/{pid}/task"):
+                    with suppress(ProcessLookupError):
+                        os.sched_setaffinity(int(thread), cores)

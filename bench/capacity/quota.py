@@ -1,0 +1,234 @@
+"""Limits groups of processes with the kernel's CPU quota (CFS bandwidth control).
+
+    with QuotaGroups(find_hierarchy()) as groups:
+        groups.add("db1", pids)
+        groups.limit("db1", 0.2)
+
+Both cgroup v1 and cgroup v2 work. The groups are created as close to this process's own
+cgroup as possible, which needs root or a subtree that systemd has delegated to the
+user. No existing cgroup's settings are changed.
+
+Source: Linux Documentation/scheduler/sched-bwc.rst and admin-guide/cgroup-v2.rst;
+org.freedesktop.systemd1(5); systemd's "Control Group APIs and Delegation".
+"""
+
+import os
+import secrets
+import shutil
+import subprocess
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+PROC = Path("/proc")
+PERIOD_US = 20_000
+"""The quota is renewed this often. A throttled server waits for the next period, so the
+kernel's default of 100 ms would add noticeably to its latency.
+"""
+V1_QUOTA, V1_PERIOD = "cpu.cfs_quota_us", "cpu.cfs_period_us"
+PREFIX = "chandlery-cpu-"
+SCOPE_TIMEOUT_S = 5.0
+POLL_S = 0.05
+# Waits until its standard input closes, which also happens if the benchmark is killed.
+# It then removes the groups as soon as their processes have exited.
+CLEANER = """
+read -r _
+for attempt in $(seq 600); do
+    rmdir "$0"/*/ "$0" 2>/dev/null
+    test -d "$0" || exit
+    sleep 0.1
+done
+"""
+
+
+class QuotaUnavailable(Exception):
+    """This process cannot set CPU quotas. The message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Hierarchy:
+    """The mounted cgroup tree that has the CPU controller.
+
+    `root` is the cgroup path that is mounted at `mount`.
+    """
+
+    mount: Path
+    root: str
+    is_v2: bool
+
+    def cgroup_of(self, pid: int) -> Path:
+        """Return the directory of a process's cgroup. Raises OSError."""
+        for line in (PROC / str(pid) / "cgroup").read_text().splitlines():
+            number, controllers, path = line.split(":", 2)
+            if number == "0" if self.is_v2 else "cpu" in controllers.split(","):
+                return self.mount / os.path.relpath(path, self.root)
+        raise FileNotFoundError(f"process {pid} has no CPU cgroup")
+
+    def ancestors(self) -> Iterator[Path]:
+        """Yield this process's cgroup, and then each cgroup above it."""
+        own = self.cgroup_of(os.getpid())
+        return (one for one in (own, *own.parents) if one.is_relative_to(self.mount))
+
+    def parent(self) -> Path | None:
+        """Return the nearest cgroup in which this process may create CPU cgroups."""
+        for folder in self.ancestors():
+            control = folder / "cgroup.subtree_control"
+            has_cpu = not self.is_v2 or "cpu" in control.read_text().split()
+            if has_cpu and os.access(folder / "cgroup.procs", os.W_OK):
+                return folder
+        return None
+
+    def inherited_cores(self) -> float | None:
+        """Return the CPU quota that limits this process, as a container's does."""
+        limits = []
+        for folder in self.ancestors():
+            names = ["cpu.max"] if self.is_v2 else [V1_QUOTA, V1_PERIOD]
+            with suppress(FileNotFoundError):  # The root cgroup has no such file.
+                text = " ".join((folder / name).read_text() for name in names)
+                quota, period = text.split()
+                if quota not in ("max", "-1"):
+                    limits.append(int(quota) / int(period))
+        return min(limits, default=None)
+
+
+def find_hierarchy() -> Hierarchy:
+    """Return the cgroup tree with the CPU controller, or raise QuotaUnavailable."""
+    try:
+        lines = (PROC / "self" / "mountinfo").read_text().splitlines()
+    except OSError:
+        raise QuotaUnavailable("this system has no cgroups") from None
+    unified = None
+    for line in lines:
+        mounted, _, described = line.partition(" - ")
+        root, mount = mounted.split()[3:5]
+        kind, *_, options = described.split()
+        if kind == "cgroup" and "cpu" in options.split(","):
+            return Hierarchy(Path(mount), root, is_v2=False)
+        if kind == "cgroup2":
+            unified = unified or Hierarchy(Path(mount), root, is_v2=True)
+    if unified is None:
+        raise QuotaUnavailable("no cgroup file system is mounted")
+    return unified
+
+
+class QuotaGroups:
+    """Named cgroups with CPU quotas. Leaving the `with` block returns their processes
+    to the cgroups that they came from, and removes the groups.
+    """
+
+    def __init__(self, hierarchy: Hierarchy) -> None:
+        self._hierarchy = hierarchy
+        self._origins: dict[str, Path] = {}
+
+    def __enter__(self) -> Self:
+        parent = self._hierarchy.parent()
+        if parent is None:
+            raise QuotaUnavailable("a CPU quota needs root or systemd's delegation")
+        self.folder = parent / f"{PREFIX}{secrets.token_hex(4)}"
+        self._cleaner = subprocess.Popen(
+            ["sh", "-c", CLEANER, self.folder],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        try:
+            self.folder.mkdir()
+            if self._hierarchy.is_v2:
+                (self.folder / "cgroup.subtree_control").write_text("+cpu")
+        except OSError:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            for name, origin in self._origins.items():
+                self.limit(name, None)
+                # A process may fork while the others are being moved.
+                while pids := set(self.members(name)):
+                    _move(pids, origin)
+                    if pids == set(self.members(name)):
+                        break  # They are exiting, and can no longer be moved.
+        finally:
+            assert self._cleaner.stdin is not None
+            self._cleaner.stdin.close()
+            with suppress(subprocess.TimeoutExpired):
+                self._cleaner.wait(SCOPE_TIMEOUT_S)
+
+    def members(self, name: str) -> list[int]:
+        """Return the processes in a group."""
+        procs = self.folder / name / "cgroup.procs"
+        return [int(pid) for pid in procs.read_text().split()] if procs.exists() else []
+
+    def add(self, name: str, pids: Iterable[int]) -> None:
+        """Move processes into a group. Their future children inherit it."""
+        group = self.folder / name
+        group.mkdir(exist_ok=True)
+        for pid in set(pids).difference(self.members(name)):
+            with suppress(FileNotFoundError, ProcessLookupError):  # It has exited.
+                self._origins.setdefault(name, self._hierarchy.cgroup_of(pid))
+                _move([pid], group)
+
+    def limit(self, name: str, cores: float | None) -> None:
+        """Limit a group to this many cores. None removes the limit."""
+        group = self.folder / name
+        quota_us = None if cores is None else round(cores * PERIOD_US)
+        if self._hierarchy.is_v2:
+            (group / "cpu.max").write_text(f"{quota_us or 'max'} {PERIOD_US}")
+        else:
+            (group / V1_PERIOD).write_text(str(PERIOD_US))
+            (group / V1_QUOTA).write_text(str(quota_us or -1))
+
+
+def _move(pids: Iterable[int], group: Path) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            (group / "cgroup.procs").write_text(str(pid))
+
+
+def prepare_quota(cores: float) -> None:
+    """Make sure that this process can limit its children to `cores`, by trying it on
+    one. Raises QuotaUnavailable. Call this before any server is started.
+    """
+    hierarchy = find_hierarchy()
+    try:
+        if hierarchy.is_v2 and hierarchy.parent() is None:
+            _enter_delegated_scope(hierarchy)
+        with (
+            subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child,
+            QuotaGroups(hierarchy) as groups,
+        ):
+            groups.add("test", [child.pid])
+            groups.limit("test", cores)
+    except OSError as error:
+        raise QuotaUnavailable(f"a CPU quota cannot be set: {error.strerror}") from None
+
+
+def _enter_delegated_scope(hierarchy: Hierarchy) -> None:
+    """Ask the user's systemd for a delegated scope that holds this process, as
+    `systemd-run --user --scope` does. systemd removes it when its last process exits.
+    """
+    if os.geteuid() == 0 or shutil.which("busctl") is None:
+        return
+    name, manager = f"{PREFIX}{secrets.token_hex(4)}.scope", "org.freedesktop.systemd1"
+    call = [manager, "/org/freedesktop/systemd1", f"{manager}.Manager"]
+    call += ["StartTransientUnit", "ssa(sv)a(sa(sv))", name, "fail", "2"]
+    call += ["PIDs", "au", "1", str(os.getpid()), "Delegate", "b", "true", "0"]
+    command = ["busctl", "--user", f"--timeout={SCOPE_TIMEOUT_S:g}", "call", *call]
+    if subprocess.run(command, capture_output=True, check=False).returncode:
+        return  # The user has no systemd instance.
+    deadline_s = time.monotonic() + SCOPE_TIMEOUT_S
+    while (scope := hierarchy.cgroup_of(os.getpid())).name != name:
+        if time.monotonic() > deadline_s:
+            return
+        time.sleep(POLL_S)
+    if "cpu" not in (scope / "cgroup.controllers").read_text().split():
+        raise QuotaUnavailable("systemd does not delegate the CPU controller to users")
+    # A cgroup can pass a controller on only while it has no processes of its own.
+    (leaf := scope / "benchmark").mkdir()
+    _move([os.getpid()], leaf)
+    (scope / "cgroup.subtree_control").write_text("+cpu")

@@ -1,0 +1,33 @@
+"""The CPU allowance of a run's servers, as the run's manifest records it."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from chandlery.bench.results.folder import restored
+
+ALLOWANCE = "allowance"
+"""The key of the allowance in a run's manifest."""
+SERVER_CORES = "server_cores"
+"""The key under which a probe stores the allowance of each of its target's servers."""
+AFFINITY, QUOTA = "CPU affinity", "CPU quota"
+
+
+@dataclass(frozen=True, slots=True)
+class Allowance:
+    """The CPU that each server of the standard size may use during a load sweep.
+
+    `method` is AFFINITY or QUOTA. It is empty if the servers are not limited, and
+    `reason` then says why. `spare_cores` are left to the load generator.
+    """
+
+    method: str = ""
+    cores: float = 0.0
+    spare_cores: float = 0.0
+    reason: str = "the run was made before servers had a CPU allowance"
+
+
+def allowance_of(manifest: Mapping[str, Any]) -> Allowance:
+    """Return the allowance of a run. Runs of earlier releases had none."""
+    allowance: Allowance = restored(Allowance, manifest.get(ALLOWANCE, {}))
+    return allowance

@@ -1,0 +1,162 @@
+"""Tests of the projection and the scaling report, on sweeps of known CPU demand."""
+
+import dataclasses
+import json
+from dataclasses import asdict
+
+import pytest
+
+from chandlery.bench.analysis.projection import (
+    PEAK_SESSIONS_PER_VISIT,
+    projections_of,
+    validations_of,
+)
+from chandlery.bench.analysis.run import analyse_run
+from chandlery.bench.analysis.sweep import ServerLoad, knee_of, settled_rates
+from chandlery.bench.analysis.trial import ComponentCost, Cost
+from chandlery.bench.document import as_markdown
+from chandlery.bench.report.answer import answer, problems_of
+from chandlery.bench.report.figures import figures_of
+from chandlery.bench.report.page import publish, summary_lines
+from chandlery.bench.report.ratios import pairs
+from chandlery.bench.report.scaling import projection_section, scaling_chart
+from chandlery.bench.results.allowance import ALLOWANCE, QUOTA, Allowance
+from chandlery.bench.workload.scenario import KneeSearch
+from tests.bench.analysis.test_sweep import made_probe, swept
+from tests.bench.made_run import make_series
+
+CORES, BLOCKS_PER_S = 0.2, 4.0
+
+
+def central(web):
+    """Return a shop whose web tier needs 4 ms per order, and its database 1.5 ms."""
+
+    def use(orders_per_s):
+        yield "database", "database", 0.02 + 0.0015 * orders_per_s
+        yield "balancer", "balancer", 0.0005 * orders_per_s
+        for number in range(web):
+            yield f"app{number}", "web", 0.01 + 0.004 * orders_per_s / web
+
+    return use
+
+
+def chain(validators):
+    """Return a chain whose nodes need 1.5 ms per order, and 2 ms per block and node."""
+
+    def use(orders_per_s, blocks_per_s=BLOCKS_PER_S):
+        cores = 0.002 * validators * blocks_per_s + 0.0015 * orders_per_s
+        return ((f"node{number}", "validator", cores) for number in range(validators))
+
+    return use
+
+
+SETUPS = {f"horizontal-web-{n}": central(n) for n in (1, 2, 4)}
+SETUPS |= {f"validators-{n}": chain(n) for n in (4, 7)}
+
+
+def measured(target, scenario):
+    use = SETUPS[target.name]
+
+    def measure(rate, _):
+        servers = [ServerLoad(n, r, min(c, CORES), CORES) for n, r, c in use(rate / 2)]
+        is_sustained = all(server.cores < CORES for server in servers)
+        probe = made_probe(rate, is_sustained, servers=servers)
+        return dataclasses.replace(probe, blocks_per_s=BLOCKS_PER_S)
+
+    light = use(10, 10) if "validators" in target.name else use(10)
+    parts = tuple(ComponentCost(n, r, 10 * c, 0, 0, None, None) for n, r, c in light)
+    cost = Cost(10.0, 100, parts, blocks=100)
+    probes = swept(scenario, measure)
+    return dataclasses.replace(
+        target,
+        trials=[dataclasses.replace(trial, cost=cost) for trial in target.trials],
+        probes=probes,
+        knee_sessions_per_s=knee_of(settled_rates(probes)),
+    )
+
+
+@pytest.fixture(scope="module")
+def result(tmp_path_factory):
+    run = make_series(tmp_path_factory.mktemp("run"), {n: [5.0] for n in SETUPS})
+    manifest = json.loads((run.path / "manifest.json").read_text())
+    manifest[ALLOWANCE] = asdict(Allowance(QUOTA, CORES, 0.6, ""))
+    (run.path / "manifest.json").write_text(json.dumps(manifest))
+    made = analyse_run(run)
+    search = KneeSearch(40, resolution=1.02, probes_max=20)
+    scenario = dataclasses.replace(made.scenario, knee=search, faults=())
+    targets = [measured(target, scenario) for target in made.targets]
+    return dataclasses.replace(made, scenario=scenario, targets=targets)
+
+
+def test_setups_that_were_not_fitted_on_are_projected_from_the_first_one(result):
+    found = {one.target: one for one in validations_of(result)}
+    assert {name: one.fitted_on for name, one in found.items()} == {
+        "horizontal-web-2": "horizontal-web-1",
+        "horizontal-web-4": "horizontal-web-1",
+        "validators-7": "validators-4",
+    }
+    projected = [one.projected_orders_per_s for one in found.values()]
+    assert projected == pytest.approx([95, 120, 96], rel=0.01)
+    assert all(abs(one.error) < 0.02 for one in found.values())
+
+
+def test_the_projection_adds_web_servers_until_the_database_is_saturated(result):
+    shop, four, seven = projections_of(result, CORES)
+    assert shop.servers == {100_000: 3, 1_000_000: 3, 10_000_000: 5}
+    assert shop.bottleneck == "database"
+    peak_orders_per_s = shop.visits_per_day_max * PEAK_SESSIONS_PER_VISIT / 2
+    assert peak_orders_per_s == pytest.approx(120, rel=0.01)
+    assert (four.servers[10_000_000], seven.servers[10_000_000]) == (4, None)
+
+
+def test_the_scaling_chart_names_each_steps_servers_and_bottleneck(result):
+    rows = scaling_chart(result).figures.rows
+    assert [(row[1], row[-1].split(",")[0]) for row in rows] == [
+        ("3 of 0.2 core", "web"),
+        ("4 of 0.2 core", "web"),
+        ("6 of 0.2 core", "database"),
+        ("4 of 0.2 core", "validator"),
+        ("7 of 0.2 core", "validator"),
+    ]
+
+
+def test_the_report_labels_the_projection_and_states_its_error(result, tmp_path):
+    text = as_markdown([projection_section(result)])
+    assert "is a projection" in text
+    assert "For 3 setups that it was not fitted on" in text
+    assert len(figures_of(result)["projection"]["errors"]) == 3
+    publish(result, tmp_path)
+    assert "Throughput against servers" in (tmp_path / "scaling.svg").read_text()
+
+
+def test_throughput_is_ranked_only_with_an_equal_allowance(result):
+    assert "horizontal-web-4 had the highest throughput" in answer(result)[1]
+    manifest = result.manifest | {ALLOWANCE: asdict(Allowance(reason="no root"))}
+    shared = dataclasses.replace(result, manifest=manifest)
+    assert "highest throughput" not in answer(shared)[1]
+    assert any("not ranked" in line for line in summary_lines(shared))
+
+
+def test_an_aborted_sweep_gives_no_throughput_and_invalidates_the_run(result):
+    first = dataclasses.replace(result.targets[0], is_sweep_aborted=True)
+    aborted = dataclasses.replace(result, targets=[first, *result.targets[1:]])
+    assert (result.is_valid, aborted.is_valid) == (True, False)
+    assert figures_of(aborted)["targets"][0]["throughput"][-1]["orders_per_s"] is None
+    assert any("was aborted" in line for line in problems_of(aborted))
+
+
+@pytest.mark.parametrize(("cores_used", "is_compared"), [(0.9, True), (1.2, False)])
+def test_latency_is_compared_only_while_half_of_the_machine_is_idle(
+    result, cores_used, is_compared
+):
+    (trial,) = result.targets[0].trials
+    busy = dataclasses.replace(
+        trial.busy, cores=2, target_cores=cores_used, other_cores=0, generator_cores=0
+    )
+    first = dataclasses.replace(
+        result.targets[0], trials=[dataclasses.replace(trial, busy=busy)]
+    )
+    changed = dataclasses.replace(result, targets=[first, *result.targets[1:]])
+    metrics = {pair.metric.name for pair in pairs(changed)}
+    assert ("order_latency_ms_p50" in metrics) == is_compared
+    assert "cpu_ms_per_order" in metrics

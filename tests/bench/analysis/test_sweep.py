@@ -1,0 +1,152 @@
+"""Tests of whole load sweeps, against a queue of known capacity in virtual time."""
+
+import dataclasses
+from collections import Counter
+from random import Random
+
+import pytest
+
+from chandlery.bench.analysis.sweep import (
+    ProbeResult,
+    ServerLoad,
+    capacity_from,
+    judge_probe,
+    rate_after,
+)
+from chandlery.bench.analysis.trial import Gate
+from chandlery.bench.results.allowance import SERVER_CORES
+from chandlery.bench.results.folder import RawTrial
+from chandlery.bench.targets.synthetic_target import OrderQueue, Truth
+from chandlery.bench.workload.scenario import (
+    RatePoint,
+    arrival_times,
+    find_scenario,
+    load_scenario,
+    probe_scenario,
+)
+from tests.bench.made_run import record
+
+QUICK = load_scenario(find_scenario("quick"))
+STANDARD = load_scenario(find_scenario("standard"))
+LATE_GENERATOR = Gate("generator CPU", 0.95, 0.8, "of a core")
+
+
+def simulated_probe(scenario, truth, rate, number):
+    """Return the samples of a probe whose orders pass through the synthetic queue."""
+    own = probe_scenario(scenario, rate)
+    random = Random(f"{truth.seed}/{number}")
+    orders = [RatePoint(0.0, rate * own.orders_per_session)]
+    starts_s = arrival_times(random, orders, own.phases.load_s)
+    queue = OrderQueue(dataclasses.replace(truth, seed=100 * truth.seed + number))
+    records = [
+        dataclasses.replace(
+            record(session, 0),
+            intended_ns=int(at_s * 1e9),
+            sent_ns=int(at_s * 1e9),
+            final_ns=int((queue.served_at_s(at_s) + 0.005) * 1e9),
+        )
+        for session, at_s in enumerate(starts_s)
+    ]
+    facts = {"sessions_per_s": rate, "load": {"sessions": len(records), "dropped": 0}}
+    return RawTrial(records, [], [], [], [], None, facts)
+
+
+def swept(scenario, measure):
+    probes = []
+    while (rate := rate_after(scenario, probes)) is not None:
+        probes.append(measure(rate, len(probes) + 1))
+    return probes
+
+
+def planted_range(scenario, capacity, seed):
+    truth = Truth(seed=seed, orders_per_s_max=capacity, stall_every_s=3, stall_ms=400)
+
+    def measure(rate, number):
+        raw = simulated_probe(scenario, truth, rate, number)
+        return judge_probe(raw, scenario, number)
+
+    found = capacity_from(swept(scenario, measure), scenario.orders_per_session)
+    return found.orders_per_s, found.refused_per_s
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("scenario", "capacity"), [(QUICK, 27), (QUICK, 62)])
+def test_the_range_contains_a_planted_capacity_despite_stalls(scenario, capacity):
+    ranges = [planted_range(scenario, capacity, seed) for seed in range(20)]
+    assert sum(low <= capacity <= high for low, high in ranges) >= 19
+    assert all(capacity / 1.6 < low < high < capacity * 1.6 for low, high in ranges)
+
+
+def made_probe(rate, sustained=True, gates=(), servers=()):
+    reasons = [] if sustained else ["p99 2000 ms, beyond 1000 ms"]
+    orders = rate / 2
+    return ProbeResult(
+        *(1, rate, orders, orders, 5.0, 20.0, 1.0, 1.0, None, [*gates], reasons),
+        servers=[*servers],
+    )
+
+
+def test_only_the_ends_of_the_range_are_repeated():
+    probes = swept(STANDARD, lambda rate, _: made_probe(rate, rate <= 500))
+    counts = Counter(probe.sessions_per_s for probe in probes)
+    assert counts == {80: 1, 160: 1, 320: 1, 640: 1, 480: 2, 560: 1, 520: 2}
+
+
+def test_a_miss_that_one_stall_caused_is_overturned():
+    def measure(rate, number):
+        return made_probe(rate, rate <= 500 and number != 2)
+
+    found = capacity_from(swept(QUICK, measure), 0.5)
+    assert found.orders_per_s <= 250 < found.refused_per_s
+
+
+def test_a_rate_that_the_generator_cannot_offer_gives_a_lower_bound():
+    def measure(rate, _):
+        return made_probe(rate, rate <= 200, [LATE_GENERATOR] * (rate > 200))
+
+    probes = swept(STANDARD, measure)
+    found = capacity_from(probes, 0.5)
+    assert (found.orders_per_s, found.refused_per_s) == (100, None)
+    assert found.generator_cpu_share == 0.95
+    assert max(Counter(probe.sessions_per_s for probe in probes).values()) == 2
+
+
+def test_an_invalid_probe_does_not_break_a_tie():
+    tied = [made_probe(200), made_probe(200, False)]
+    probes = [made_probe(100), *tied, made_probe(200, False, [LATE_GENERATOR])]
+    assert capacity_from(probes, 0.5).refused_per_s is None
+    assert capacity_from([*probes, made_probe(200, False)], 0.5).refused_per_s == 100
+
+
+def test_the_bottleneck_is_the_busiest_server_at_the_missed_rate():
+    servers = [
+        ServerLoad("db1", "database", 0.1, 0.2),
+        ServerLoad("a", "web", 0.2, 0.2),
+    ]
+    probes = [made_probe(100), made_probe(120, False, servers=servers)]
+    assert capacity_from(probes, 0.5).bottleneck == servers[1]
+
+
+@pytest.mark.parametrize(
+    ("server_cores", "machine_cores", "is_valid"),
+    [(0.12, 1.97, False), (0.2, 1.97, True), (0.12, 1.0, True)],
+)
+def test_a_missed_probe_is_invalid_if_the_machine_withheld_the_allowance(
+    server_cores, machine_cores, is_valid
+):
+    raw = simulated_probe(QUICK, Truth(orders_per_s_max=20), 80, 1)
+    samples = [
+        {
+            "label": "",
+            "at_ns": at_s * 10**9,
+            "machine": {"cores": 2, "cpu_s": machine_cores * at_s},
+            "components": [
+                {"name": "app1", "role": "web", "cpu_seconds": server_cores * at_s}
+            ],
+        }
+        for at_s in range(7)
+    ]
+    facts = raw.facts | {SERVER_CORES: 0.2}
+    raw = dataclasses.replace(raw, components=samples, facts=facts)
+    probe = judge_probe(raw, QUICK, 1)
+    assert (probe.sustained, probe.is_valid) == (False, is_valid)

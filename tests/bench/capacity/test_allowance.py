@@ -1,0 +1,171 @@
+"""Tests of choosing a CPU allowance, and of enforcing it on real processes."""
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+from chandlery.bench.capacity import allowance, quota
+from chandlery.bench.capacity.allowance import CpuLimiter, plan_allowance
+from chandlery.bench.capacity.quota import (
+    Hierarchy,
+    QuotaGroups,
+    QuotaUnavailable,
+    find_hierarchy,
+    prepare_quota,
+)
+from chandlery.bench.results.allowance import AFFINITY, QUOTA, Allowance
+
+SPIN = "import os; os.fork(); print(flush=True)\nwhile os.getppid() > 1: pass"
+
+
+def machine(monkeypatch, cores, threads=None, has_quota=True, inherited=None):
+    def refuse(_):
+        if not has_quota:
+            raise QuotaUnavailable("no root")
+
+    monkeypatch.setattr(allowance, "usable_cores", lambda: {*range(threads or cores)})
+    monkeypatch.setattr(allowance, "physical_cores", lambda: [*range(cores)])
+    monkeypatch.setattr(allowance, "_inherited_quota", lambda: inherited)
+    monkeypatch.setattr(allowance, "prepare_quota", refuse)
+
+
+@pytest.mark.parametrize(
+    ("described", "servers", "asked", "method", "cores"),
+    [
+        ({"cores": 2}, 7, None, QUOTA, 0.2),
+        ({"cores": 2}, 30, None, QUOTA, 0.1),
+        ({"cores": 2}, 1, None, AFFINITY, 1),
+        ({"cores": 8, "has_quota": False}, 7, None, AFFINITY, 1),
+        ({"cores": 4, "threads": 8}, 7, None, QUOTA, 0.85),
+        ({"cores": 16}, 7, 2, AFFINITY, 2),
+        ({"cores": 16}, 7, 0.5, QUOTA, 0.5),
+        ({"cores": 64, "inherited": 2.0}, 7, None, QUOTA, 0.2),
+        ({"cores": 7, "has_quota": False}, 7, None, "", 0),
+    ],
+)
+def test_servers_get_whole_cores_if_there_are_enough_and_otherwise_a_quota(
+    monkeypatch, described, servers, asked, method, cores
+):
+    machine(monkeypatch, **described)
+    planned = plan_allowance(servers, asked)
+    assert (planned.method, planned.cores) == (method, cores)
+    assert bool(planned.reason) == (not method)
+
+
+@pytest.fixture
+def server():
+    """Yield the ids of two busy processes: a parent and its child."""
+    with subprocess.Popen(
+        [sys.executable, "-c", SPIN], stdout=subprocess.PIPE
+    ) as parent:
+        parent.stdout.read(2)
+        (child,) = psutil.Process(parent.pid).children()
+        yield parent.pid, child.pid
+        child.kill()
+        parent.kill()
+
+
+@pytest.fixture
+def hierarchy():
+    try:
+        prepare_quota(0.1)
+    except QuotaUnavailable as unavailable:
+        pytest.skip(str(unavailable))
+    return find_hierarchy()
+
+
+def throttled_periods(group):
+    lines = (group / "cpu.stat").read_text().splitlines()
+    return int(dict(map(str.split, lines))["nr_throttled"])
+
+
+def wait_until(condition):
+    deadline_s = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.05)
+
+
+def test_a_quota_throttles_a_process_tree_and_leaves_nothing_behind(hierarchy, server):
+    before = [hierarchy.cgroup_of(pid) for pid in (*server, os.getpid())]
+    with CpuLimiter(Allowance(QUOTA, 0.05)) as limiter:
+        with limiter.limited({"db1": server[:1]}):
+            (group,) = {hierarchy.cgroup_of(pid) for pid in server}
+            assert hierarchy.cgroup_of(os.getpid()) == before[-1]
+            wait_until(lambda: throttled_periods(group) > 2)
+        limit = group / ("cpu.max" if hierarchy.is_v2 else quota.V1_QUOTA)
+        assert limit.read_text().split()[0] in ("max", "-1")
+    assert [hierarchy.cgroup_of(pid) for pid in (*server, os.getpid())] == before
+    assert not group.parent.exists()
+
+
+@pytest.mark.slow
+def test_the_cgroups_of_a_killed_benchmark_are_removed(hierarchy):
+    program = (
+        "import sys; from chandlery.bench.capacity.quota import *\n"
+        "with QuotaGroups(find_hierarchy()) as groups:\n"
+        "    groups.add('db1', []); print(groups.folder, flush=True); input()"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", program], **pipes) as benchmark:
+        folder = Path(benchmark.stdout.readline().strip())
+        assert (folder / "db1").is_dir()
+        benchmark.kill()
+    wait_until(lambda: not folder.exists())
+
+
+def test_affinity_separates_a_server_from_the_benchmark_and_is_undone(server):
+    cores, before = allowance.physical_cores(), os.sched_getaffinity(0)
+    if len(cores) < 2:
+        pytest.skip("this needs two physical cores")
+    with CpuLimiter(Allowance(AFFINITY, 1.0)) as limiter:
+        with limiter.limited({"server": server[:1]}):
+            assert [*map(os.sched_getaffinity, server)] == [{cores[0]}] * 2
+            assert os.sched_getaffinity(0) == {*cores[1:]}
+        assert [*map(os.sched_getaffinity, (*server, 0))] == [before] * 3
+
+
+@pytest.fixture
+def unified(tmp_path, monkeypatch):
+    """Return a directory tree that has the files of a desktop's cgroup v2."""
+    mount, own = tmp_path / "cgroup", "user.slice/user@1000.service/app.slice/a.scope"
+    (mount / own).mkdir(parents=True)
+    for folder in (mount, *mount.rglob("*")):
+        has_cpu = folder.name not in ("app.slice", "a.scope")
+        (folder / "cgroup.subtree_control").write_text("cpu " * has_cpu + "memory\n")
+        (folder / "cgroup.procs").touch()
+    for name in ("self", str(os.getpid())):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "cgroup").write_text(f"0::/{own}\n")
+    (tmp_path / "self" / "mountinfo").write_text(
+        "22 1 8:1 / / rw shared:1 - ext4 /dev/sda1 rw\n"
+        f"30 24 0:26 / {mount} rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n"
+    )
+    monkeypatch.setattr(quota, "PROC", tmp_path)
+    monkeypatch.setattr(quota, "CLEANER", "read -r _")
+    return mount
+
+
+def test_cgroup_v2_quotas_go_below_the_nearest_cgroup_with_the_controller(unified):
+    hierarchy = find_hierarchy()
+    assert hierarchy == Hierarchy(unified, "/", is_v2=True)
+    with QuotaGroups(hierarchy) as groups:
+        groups.add("db1", [])
+        groups.limit("db1", 0.2)
+        assert groups.folder.parent == unified / "user.slice" / "user@1000.service"
+        assert (groups.folder / "cgroup.subtree_control").read_text() == "+cpu"
+        assert (groups.folder / "db1" / "cpu.max").read_text() == "4000 20000"
+
+
+def test_a_container_quota_is_the_smallest_above_this_process(unified):
+    assert find_hierarchy().inherited_cores() is None
+    (unified / "user.slice" / "cpu.max").write_text("150000 100000\n")
+    (unified / "user.slice" / "user@1000.service" / "cpu.max").write_text(
+        "max 100000\n"
+    )
+    assert find_hierarchy().inherited_cores() == 1.5
