@@ -346,6 +346,8 @@ async def run_all(
         allowance = allowance_for(request.scenario, specs, request.cluster is not None)
         manifest[ALLOWANCE] = asdict(allowance)
         terminal.say(allowance_sentence(allowance))
+    if not allowance_of(manifest).method and any(spec.size > 1 for spec in specs):
+        terminal.say("-size-N has no effect, because no server's CPU is limited")
     page = shown_live(folder.path, terminal) if request.is_live else nullcontext()
     async with page:
         terminal("calibrating the load generator")
