@@ -18,8 +18,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
-import psutil
-
 from chandlery.bench.capacity.quota import (
     QuotaGroups,
     QuotaUnavailable,
@@ -28,6 +26,7 @@ from chandlery.bench.capacity.quota import (
 )
 from chandlery.bench.results.allowance import AFFINITY, QUOTA, Allowance
 from chandlery.bench.results.folder import usable_cores
+from chandlery.common.processes.meter import read_table
 
 TOPOLOGY = Path("/sys/devices/system/cpu")
 GENERATOR_SHARE = 0.25
@@ -131,11 +130,13 @@ def _generations(roots: Collection[int]) -> Iterator[set[int]]:
     """Yield processes and their descendants, and then those forked meanwhile."""
     seen: set[int] = set()
     while True:
-        found = set()
-        for pid in roots:
-            with suppress(psutil.NoSuchProcess):
-                children = psutil.Process(pid).children(recursive=True)
-                found |= {pid, *(child.pid for child in children)}
+        children: dict[int, list[int]] = {}
+        for pid, stat in read_table().items():
+            children.setdefault(stat.parent, []).append(pid)
+        tree = list(roots)
+        for pid in tree:  # The list grows during the iteration.
+            tree += children.pop(pid, ())
+        found = set(tree)
         if found <= seen:
             return
         yield found - seen
