@@ -141,7 +141,7 @@ def fit_model(result: RunResult, target: TargetResult) -> Model | None:
     sweep found both ends of the range.
     """
     capacity = capacity_of(result, target)
-    bottleneck = capacity and capacity.bottleneck
+    bottleneck = capacity.bottleneck if capacity else None
     if capacity is None or bottleneck is None or not bottleneck.allowance:
         return None
     probes = [probe for probe in target.probes if probe.sustained and probe.servers]

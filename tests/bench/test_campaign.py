@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from chandlery.bench.analysis.run import RunResult, Tried, analyse_run, next_rate
+from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.analysis.sweep import Tried, next_rate
 from chandlery.bench.campaign import (
     BackgroundInstall,
     TimeEstimate,
@@ -20,6 +21,7 @@ from chandlery.bench.campaign import (
     expected_minutes,
     fault_cells,
     probe_seed,
+    run_probe,
 )
 from chandlery.bench.cli import Terminal
 from chandlery.bench.compare import Request, resume, run_all
@@ -131,6 +133,38 @@ def test_a_sweep_can_reuse_the_instance_of_the_trial(tmp_path: Path) -> None:
     result = analyse_run(run_loop(run_all(request, Terminal(stream))))
     assert result.targets[0].probes
     assert stream.getvalue().count("ready after") == len(result.targets[0].trials)
+
+
+def test_a_sweep_that_an_error_aborts_is_invalid_until_it_is_resumed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_second(whole, rate, number):
+        if number == 2:
+            raise BenchError("the server is gone")
+        return await run_probe(whole, rate, number)
+
+    scenario = tiny(HALF[HALF.index("[knee]") :], steps=ORDER_FIRST)
+    with monkeypatch.context() as patched:
+        patched.setattr("chandlery.bench.campaign.run_probe", fail_second)
+        result = campaign(scenario, tmp_path)
+    assert result.targets[0].probes[0].sustained
+    assert (result.targets[0].is_sweep_aborted, result.is_valid) == (True, False)
+    result = analyse_run(run_loop(resume(result.folder, Terminal(io.StringIO()))))
+    assert (result.targets[0].knee_sessions_per_s, result.is_valid) == (80, True)
+    allowances = {s.allowance for p in result.targets[0].probes for s in p.servers}
+    assert allowances == {result.allowance.cores or None}
+
+
+def test_a_terminal_gets_one_bar_and_one_line_per_result(tmp_path: Path) -> None:
+    stream = io.StringIO()
+    stream.isatty = lambda: True
+    scenario = tiny(HALF[HALF.index("[knee]") :], steps=ORDER_FIRST)
+    run_loop(run_all(Request(scenario, ("synthetic",), tmp_path, 5), Terminal(stream)))
+    *lines, _ = (line.rpartition("\r")[2] for line in stream.getvalue().split("\n"))
+    _, trial, sweep = lines
+    assert mentions(trial, "p50", "lost")
+    assert mentions(sweep, "load sweep", "at least")
+    assert re.search(r"\|#*-+\|", stream.getvalue())
 
 
 def test_a_stopped_run_goes_on_with_what_is_left_and_keeps_what_is_whole(
@@ -323,7 +357,7 @@ TARGETS = ("single", "replicated", "validators-4")
 
 def test_every_load_is_measured_as_often_as_the_scenario_says_on_every_target() -> None:
     cells = cells_of(STANDARD, TARGETS, 7)
-    assert len(cells) == (6 + 2 + 2) * 3
+    assert len(cells) == (6 + 2 + 2 + 2) * 3
     seen = {(c.target, c.load.name, c.repetition) for c in cells}
     assert len(seen) == len(cells)
 

@@ -358,3 +358,28 @@ def test_a_report_finds_a_planted_capacity_latency_and_two_outages(
     down_s = restarted["running_s"] - restarted["asked_s"]
     assert kill["outage_s"] == pytest.approx(down_s + 1, abs=1.5)
     assert (pause["orders_lost"], kill["orders_lost"]) == (0, 0)
+
+
+@pytest.mark.long
+def test_the_range_of_a_quick_sweep_contains_a_capacity_planted_with_stalls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This measures real time, so it needs an idle machine."""
+    (path := tmp_path / "stalls.toml").write_text(
+        'extends = "quick"\ntargets = ["synthetic"]\npast_orders = 0\nfault = []\n'
+        "phases = { warmup_s = 0, baseline_s = 1 }\nknee = { server_cores = 0 }\n"
+    )
+    ranges = []
+    for seed in range(20):
+        truth = Truth(seed=seed, orders_per_s_max=50, stall_every_s=3, stall_ms=400)
+        planted = json.dumps(vars_of(truth))
+        monkeypatch.setattr(
+            campaign,
+            "make_launcher",
+            lambda spec, folder, *_, truth=planted: Launcher(spec.text, folder, truth),
+        )
+        ran = bench("run", str(path), f"--out={tmp_path}", f"--seed={seed}", "--json")
+        found = json.loads(ran.stdout)["targets"][0]["throughput"][-1]
+        ranges.append((found["orders_per_s"], found["missed_at_orders_per_s"]))
+    print(ranges)
+    assert sum(bool(high) and low <= 50 <= high for low, high in ranges) >= 19

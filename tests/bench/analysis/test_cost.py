@@ -1,4 +1,4 @@
-"""Tests of resource demands, capacity bounds and prices against worked examples."""
+"""Tests of resource demands and prices against worked examples."""
 
 from pathlib import Path
 
@@ -13,8 +13,6 @@ from chandlery.bench.analysis.cost import (
     Usage,
     as_json,
     blocks_of_run,
-    bound_apart,
-    bound_together,
     demand_of,
     lines,
     load_prices,
@@ -87,14 +85,6 @@ def test_an_order_is_charged_with_what_it_adds_to_rest() -> None:
     assert demand().orders_per_s == pytest.approx(5.0)
 
 
-def test_the_bound_is_the_fullest_component() -> None:
-    apart = bound_apart(demand(), cores=2)
-    assert apart is not None
-    assert apart.component == "db"
-    assert apart.orders_per_s == pytest.approx((2 - 0.1) / 0.02)
-    assert bound_together(demand(), cores=2) == pytest.approx((2 - 0.1) / 0.025)
-
-
 def test_without_an_order_nothing_is_said() -> None:
     assert demand_of({"a": usage("web", 1.0, 1.0)}, {}, 0) is None
 
@@ -109,14 +99,11 @@ def test_prices_are_applied_as_declared() -> None:
     assert price.by_day[1_000] == pytest.approx(1.08 * 24 / 1_000)
 
 
-def test_a_rate_beyond_the_bound_has_no_price() -> None:
-    slow = Demand(20.0, 100, demand().components)
-    heavy = demand_of(
-        {"db": usage("database", 100.0, 200.0)}, {"db": usage("database", 1.0, 0.0)}, 1
-    )
-    assert heavy is not None
-    assert price_of(heavy, PRICES).by_day[100_000] is None
-    assert price_of(slow, PRICES).by_day[100_000] is not None
+def test_the_retired_machine_table_is_still_accepted() -> None:
+    text = SHIPPED.read_text() + "[machine]\ncores = 8\n"
+    assert parse_prices(text, "prices.toml").cores == 8
+    with pytest.raises(BenchError, match=r"whole number.* 2\.5"):
+        parse_prices(text.replace("cores = 8", "cores = 2.5"), "prices.toml")
 
 
 def test_the_shipped_list_is_an_example_and_is_valid() -> None:
@@ -131,7 +118,6 @@ def test_the_shipped_list_is_an_example_and_is_valid() -> None:
     [
         (("core_hour", "core_hours"), "core_hour"),
         (('"EUR"', "3"), "currency"),
-        (("cores = 2", "cores = 0"), "cores"),
         (("default = 0.04", "other = 0.04"), "default"),
         (("web = 0.04", 'web = "free"'), "web"),
         (("[used]", "[used"), "TOML"),
@@ -154,7 +140,6 @@ LIST = SHIPPED.read_text()
         ("validator =", "Validator =", "did you mean 'validator'"),
         ("validator =", "primary =", "role 'primary'"),
         ("core_hour =", "core_hours =", "'core_hours' is unknown: .* 'core_hour'"),
-        ("cores = 2", "cores = 2.5", r"whole number.* 2\.5"),
         ("dns = 0.01", "dns = '0,01'", "number.* '0,01'"),
         ("dns = 0.01", "dns = nan", "not nan"),
         ("dns = 0.01", "dns = 0.01\ndns = 0.02", "not valid TOML"),
@@ -195,10 +180,9 @@ def test_results_survive_their_file(tmp_path: Path) -> None:
     assert read(tmp_path / COST_FILE) == (made, "the list")
 
 
-def test_a_bound_is_called_a_projection_and_the_total_is_there() -> None:
+def test_the_costs_have_a_total_and_project_no_capacity() -> None:
     text = "\n".join(lines(result(), load_prices(None)))
-    (projection,) = [line for line in text.splitlines() if "Projection" in line]
-    assert mentions(projection, "at most", "db", "full")
+    assert "at most" not in text
     assert "100 place_order" in text
     assert any(line.split()[:2] == ["all", "45"] for line in text.splitlines())
 

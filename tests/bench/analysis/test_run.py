@@ -45,14 +45,14 @@ MISSED = probe(400, why="slow")
 @pytest.mark.parametrize(
     ("probes", "shown"),
     [
-        ([probe(100), probe(200, 300), MISSED], ("50", "100", "200 missed")),
-        ([probe(200, 300), MISSED], ("below 100", "100", "200 missed")),
-        ([probe(100)], ("at least 50", "at least 50", "not tried")),
+        ([probe(100), probe(200, 300), MISSED], ("50 to 100", "100 to 200", None)),
+        ([probe(200, 300), MISSED], ("below 100", "100 to 200", None)),
+        ([probe(100)], ("at least 50", "at least 50", "no higher rate was tried")),
         (
             [probe(100), probe(200, gates=FULL, why="slow")],
-            ("at least 50", "at least 50", "generator at 93 % CPU"),
+            ("at least 50", "at least 50", "generator at its limit"),
         ),
-        ([probe(200), MISSED, probe(400), MISSED], ("100", "100", "200 missed")),
+        ([probe(200), MISSED, probe(400), MISSED], ("100 to 200", "100 to 200", None)),
         ([MISSED], ("below 200", "below 200", None)),
         (
             [probe(100, gates=FULL, why="slow")],
@@ -66,5 +66,5 @@ def test_throughput_is_shown_at_both_limits_with_what_ended_the_sweep(
     knee = knee_of(settled_rates(probes))
     target = replace(result.targets[0], probes=probes, knee_sessions_per_s=knee)
     run = replace(result, targets=[target])
-    labels = ("p95 within 100 ms", "p95 within 3 s", "Next higher rate")
+    labels = ("p95 within 100 ms", "p95 within 3 s", "Limited by")
     assert tuple(cell(run, label, "single") for label in labels) == shown

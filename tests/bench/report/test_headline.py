@@ -63,12 +63,12 @@ def test_latency_outage_and_clients_are_those_of_the_samples(run: RunFolder) -> 
     assert len({len(line) for line in lines if line.startswith(" ")}) == 1
 
 
-def test_cpu_is_split_into_idle_cores_and_additional_orders(run: RunFolder) -> None:
+def test_idle_cpu_is_shown_but_no_marginal_cost_per_order(run: RunFolder) -> None:
     facts = read_json(path := run.path / TRIAL / "trial.json")
     write_json(path, facts | {"provisioning": {"idle_cores": 0.04}})
     result = analyse_run(run)
     assert cell(result, "Idle CPU", "single") == "0.04"
-    assert cell(result, "CPU per additional order", "single") == "6"
+    assert cell(result, "CPU per additional order", "single") is None
 
 
 def test_the_detection_timeout_is_that_of_the_failed_role(run: RunFolder) -> None:
