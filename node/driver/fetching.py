@@ -22,7 +22,7 @@ from chandlery.node.consensus.effects import (
     SendTo,
 )
 from chandlery.node.consensus.messages import BlockReference, ProposalMessage
-from chandlery.node.driver.context import Context, Requests, reference_of
+from chandlery.node.driver.context import TRANSFER_GAS, Context, Requests, reference_of
 from chandlery.node.gossip.gossip import Fetcher, Outgoing
 from chandlery.node.gossip.messages import (
     BOUND_RELAY_SINCE,
@@ -66,15 +66,23 @@ class BoundBlock:
         raws = self.block.transactions
         if len(raws) > MAX_PROPOSAL_TRANSACTIONS:
             return "it has more transactions than a PROPOSAL can list"
+        if _is_overfull(len(raws), context):
+            return "it has more transactions than its gas limit allows"
         if sum(map(len, raws)) > context.consensus.max_block_bytes:
             return "its body exceeds max_block_bytes"
         return ""
 
 
+def _is_overfull(count: int, context: Context) -> bool:
+    """Return whether no valid block can have this number of transactions."""
+    return count * TRANSFER_GAS > context.consensus.gas_limit
+
+
 class _Wanted:
     """The missing transactions of one block, as they arrive."""
 
-    def __init__(self, missing: Sequence[Hash32]) -> None:
+    def __init__(self, reference: BlockReference, missing: Sequence[Hash32]) -> None:
+        self.reference = reference
         self.held: dict[Hash32, bytes] = {}
         self.missing = dict.fromkeys(missing)
         self.size = 0
@@ -102,6 +110,8 @@ class BodyFetcher:
         self._stashed: dict[Hash32, BoundBlock] = {}
         self._running: dict[Hash32, asyncio.Event] = {}
         self._relaying: dict[tuple[Address, Hash32], ProposalMessage] = {}
+        self._firsthand: dict[Address, BlockReference] = {}
+        """The block in the latest PROPOSAL that each validator has sent for itself."""
         self._alarm = context.alarm(self._on_due)
 
     def local(self, digest: Hash32) -> BoundBlock | None:
@@ -131,6 +141,31 @@ class BodyFetcher:
         """Forget the blocks of the height that has just been decided."""
         self._stashed.clear()
         self._relaying.clear()
+        head = self._context.head
+        self._firsthand = {
+            peer: reference
+            for peer, reference in self._firsthand.items()
+            if reference.header.number > head.header.number and peer in head.validators
+        }
+
+    def on_proposal(self, peer: Address, message: ProposalMessage) -> None:
+        """Note the hashes in a PROPOSAL that came directly from its author.
+
+        The engine acts only on the first copy, which another peer may have altered.
+        """
+        if peer == message.signed.author and peer in self._context.head.validators:
+            self._firsthand[peer] = message.block
+            wanted = self._wanted.get(message.block.digest)
+            if wanted is not None and self._corrected(wanted.reference) is not None:
+                wanted.ended.set()
+
+    def _corrected(self, reference: BlockReference) -> BlockReference | None:
+        """Return the list of the block's builder, if it differs from `reference`."""
+        built = self._firsthand.get(reference.header.coinbase)
+        if built is None or built.digest != reference.digest:
+            return None
+        is_same = built.transaction_hashes == reference.transaction_hashes
+        return None if is_same else built
 
     async def body(
         self, reference: BlockReference, first: Address, sender: Address | None = None
@@ -205,9 +240,26 @@ class BodyFetcher:
 
     async def _by_hashes(self, reference: BlockReference, first: Address) -> BoundBlock:
         """Assemble a block from the listed transactions. If that does not give the body
-        of its header, fetch the whole block.
+        of its header, try the list of the block's builder, and then the whole block.
         """
+        header = reference.header
+        bound = await self._assembled(reference, first)
+        corrected = self._corrected(reference) if bound is None else None
+        if corrected is not None:
+            first = header.coinbase
+            bound = await self._assembled(corrected, first)
+        if bound is not None:
+            return bound
+        return await self._by_digest(header.number, header.digest, first)
+
+    async def _assembled(
+        self, reference: BlockReference, first: Address
+    ) -> BoundBlock | None:
+        """Return the block, or None if the listed transactions do not give its body."""
         hashes = reference.transaction_hashes
+        # Requests for so many hashes could exceed the rate limits of honest peers.
+        if _is_overfull(len(hashes), self._context):
+            return None
         found, missing = self._held(hashes)
         arrived = self._context.unadmitted() if missing else 0
         waits = min(math.ceil(arrived / ADMITTED_PER_WAIT), MAX_ADMISSION_WAITS)
@@ -216,7 +268,7 @@ class BodyFetcher:
             admitted, missing = self._held(missing)
             found |= admitted
             waits -= 1
-        if missing:
+        if missing and self._corrected(reference) is None:
             fetched = await self._fetch(reference, missing, first)
             if isinstance(fetched, Block):
                 return _with_hashes(fetched)
@@ -226,7 +278,7 @@ class BodyFetcher:
         # The size comes first, because a list may repeat one large transaction.
         if not listed.excess(self._context) and await self._matches(block):
             return listed
-        return await self._by_digest(block.header.number, block.digest, first)
+        return None
 
     def _held(
         self, hashes: Sequence[Hash32]
@@ -316,7 +368,7 @@ class BodyFetcher:
         """
         self._finish(list(self._wanted))
         digest = reference.digest
-        wanted = self._wanted[digest] = _Wanted(missing)
+        wanted = self._wanted[digest] = _Wanted(reference, missing)
         first = next(iter(self._others(proposer)), proposer)
         now_ms = self._context.now_ms
         self._send(self._fetcher.want(digest, missing, first, now_ms))

@@ -154,9 +154,11 @@ class PeerExchange:
         endpoint = self._context.settings.endpoint
         host, _, port = endpoint.rpartition(":")
         members = [a for peer, a in self._seen_as.items() if self._book.is_member(peer)]
-        seen = Counter(members).most_common(1)
+        seen = Counter(members).most_common()
         if not endpoint and seen:
-            return self._context.settings.endpoint_at(seen[0][0])
+            # Try every report, so that a false one cannot withdraw the endpoint.
+            found = [self._context.settings.endpoint_at(ip) for ip, _ in seen]
+            return next(filter(None, found), "")
         # No endpoint is configured and no peer has reported this node's IP address, so
         # keep the endpoint that was announced before, if any.
         if not endpoint:

@@ -238,7 +238,7 @@ class Peers:
         self._handlers: Mapping[type, Callable[[Address, Any], None]] = {
             PrepareMessage: self._on_consensus,
             CommitMessage: self._on_consensus,
-            ProposalMessage: self._on_consensus,
+            ProposalMessage: self._on_proposal,
             RoundChangeMessage: self._on_consensus,
             TransactionBatch: self._on_batch,
             GetTransactions: self.serving.on_get_transactions,
@@ -288,6 +288,10 @@ class Peers:
             self.context.participation.on_disconnected(peer, self.context.head)
         self.catching_up.on_disconnected(peer)
         self.routes.on_disconnected(peer)
+
+    def _on_proposal(self, peer: Address, message: ProposalMessage) -> None:
+        self.fetching.on_proposal(peer, message)
+        self._on_consensus(peer, message)
 
     def _on_consensus(self, peer: Address, message: Message) -> None:
         context, payload = self.context, message.signed.payload

@@ -298,8 +298,10 @@ class Proposals:
         async with self._executing:
             if digest != self._current:
                 return
+            is_voted = _has_quorum(self._checking[digest])
+            excess = "" if is_voted else bound.excess(self._context)
             try:
-                reason = bound.excess(self._context) or await self._execute(bound)
+                reason = excess or await self._execute(bound)
                 self._answer(self._checking[digest], reason)
             except ExecutionTimeout as error:
                 # A timeout does not prove that the block is invalid, because other

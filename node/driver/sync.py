@@ -4,6 +4,7 @@ import logging
 from dataclasses import replace
 
 from chandlery.node.chain.binding import BodyMismatch
+from chandlery.node.chain.validators import faulty_max
 from chandlery.node.driver.commits import Commits
 from chandlery.node.driver.context import Context
 from chandlery.node.gossip.catch_up import (
@@ -100,21 +101,38 @@ class SyncRunner:
         """Return the heights above this node's that no better source contradicts.
 
         Blocks are requested from any peer that claims to have them. But the node's
-        status ignores all claims if a quorum reports no newer block, and those of
-        inbound followers if a validator or a dialled peer reports a height.
+        status ignores all claims if a quorum reports no newer block or if they are
+        implausible, and those of inbound followers if a validator or a dialled peer
+        reports a height.
         """
         context, heights = self._context, self._heights()
+        preferred = {
+            peer.address: heights[peer.address]
+            for peer in context.ports.network.peers()
+            if peer.address in heights
+            and (peer.address in context.head.validators or not peer.inbound)
+        }
+        if self._is_lead_implausible(preferred):
+            return {}
         if not self.machine.is_applying:
             if self._is_level_with_quorum():
                 return {}
-            preferred = {
-                peer.address: heights[peer.address]
-                for peer in context.ports.network.peers()
-                if peer.address in heights
-                and (peer.address in context.head.validators or not peer.inbound)
-            }
             heights = preferred or heights
         return {peer: at for peer, at in heights.items() if at > context.height}
+
+    def _is_lead_implausible(self, heights: dict[Address, int]) -> bool:
+        """Return whether this node receives current blocks, and all peers that claim to
+        be far ahead may be Byzantine.
+
+        That also takes a peer that reports no newer block. Only a validator's report
+        counts against another validator's.
+        """
+        validators = self._context.head.validators
+        level = [peer for peer, at in heights.items() if at <= self._level_height]
+        ahead = sum(peer in validators and peer not in level for peer in heights)
+        is_contradicted = any(peer in validators or not ahead for peer in level)
+        is_fed = self._context.has_new_block and self._is_head_recent()
+        return is_fed and is_contradicted and ahead <= faulty_max(len(validators))
 
     def _is_level_with_quorum(self) -> bool:
         """Return whether a quorum of validators reports no newer block."""

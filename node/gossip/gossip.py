@@ -524,9 +524,9 @@ class Fetcher:
     """A state machine that fetches the missing transactions of proposed blocks.
 
     The proposer is asked first, then the other peers in turn, with one request at a
-    time per block. After a partial response, the same peer is asked for the rest. Each
-    peer that does not answer delays the fetch by one timeout. Unexpected responses are
-    ignored.
+    time per block. After a response with the first missing transaction, the same peer
+    is asked for the rest. Each peer that does not answer delays the fetch by one
+    timeout. Unexpected responses are ignored.
 
     The caller computes the hashes of received transactions. It also calls `on_held`
     when transactions arrive in any other way.
@@ -576,7 +576,10 @@ class Fetcher:
         want = self._find(peer, request_id)
         if want is None:
             return [], []
-        progress = any(tx_hash in want.missing for tx_hash in held)
+        # A response that was cut at its size limit holds the first missing transaction.
+        # Without this condition, a Byzantine proposer could list hashes so that this
+        # node repeats a large request until it exceeds an honest peer's rate limit.
+        progress = next(iter(want.missing), None) in held
         del want.requests[request_id]
         complete = self.on_held(held)
         if not want.missing:

@@ -12,10 +12,21 @@ import pytest
 
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.contracts import MAX_VALIDATORS
-from chandlery.node.consensus.messages import CommitMessage, ProposalMessage
-from chandlery.node.driver.context import DriverSettings
+from chandlery.node.consensus.codec import sign_draft
+from chandlery.node.consensus.messages import (
+    CommitMessage,
+    PrepareMessage,
+    ProposalDraft,
+    ProposalMessage,
+)
+from chandlery.node.driver.context import (
+    TRANSFER_GAS,
+    Context,
+    DriverSettings,
+    reference_of,
+)
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.fetching import MAX_ANSWER_MS
+from chandlery.node.driver.fetching import MAX_ANSWER_MS, BoundBlock
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import FORWARDS_BURST
 from chandlery.node.execution.executor import Executed, ExecutionTimeout
@@ -27,10 +38,12 @@ from chandlery.node.gossip.messages import (
     CollectSignatures,
     GetBlocks,
     GetTransactions,
+    OldestBlock,
     Status,
     Transactions,
 )
 from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.trie import list_root
 from chandlery.node.primitives.types import Address
 from chandlery.node.txpool.pool import TxPool
 from tests.node.driver.cluster import CONSENSUS_MESSAGES, Hub, key_of, transfer
@@ -239,3 +252,103 @@ def test_a_transaction_that_exceeds_the_frame_limit_is_not_served_singly() -> No
     proposed = {keccak256(raw): raw for raw in raws}
     answer = Gossip(TxPool()).answer(GetTransactions(1, tuple(proposed)), proposed)
     assert answer.transactions == raws[:1]
+
+
+def test_a_relayed_false_list_does_not_fail_the_round_of_an_honest_proposer(
+    net: Net,
+) -> None:
+    """D forwards A's PROPOSAL with an unknown hash, and its copy arrives first."""
+    arrival_s = []
+
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        loop = asyncio.get_running_loop()
+        if sender == A and isinstance(sent, ProposalMessage):
+            net.send(D, to, padded(sent, b"junk"))
+            loop.call_later(0.01, net.send, sender, to, sent)
+            arrival_s.append(loop.time())
+            return None
+        if sender == B and isinstance(sent, PrepareMessage):
+            arrival_s.append(loop.time())
+        return None if sender == D and not isinstance(sent, Status) else sent
+
+    net.run(change, lambda: net.reach(B, 1))
+    assert arrival_s[-1] - arrival_s[0] < DriverSettings().request_timeout_ms / 1000
+    assert net.drivers[B].head.header.coinbase == A
+
+
+def with_junk(proposal: ProposalMessage, hub: Hub) -> tuple[ProposalMessage, Block]:
+    """Return A's PROPOSAL of a block with more items than its gas can pay for."""
+    header = proposal.block.header
+    raws = tuple(b"\x02%d" % n for n in range(header.gas_limit // TRANSFER_GAS + 1))
+    block = Block(replace(header, transactions_root=list_root(raws)), raws)
+    payload = replace(proposal.signed.payload, digest=block.digest)
+    draft = ProposalDraft(payload, reference_of(block))
+    signed = sign_draft(draft, hub.domain, key_of(ADDRESSES.index(A)))
+    assert isinstance(signed, ProposalMessage)
+    return signed, block
+
+
+def test_an_impossibly_long_list_is_neither_requested_nor_relayed(net: Net) -> None:
+    """Either would make honest validators exceed each other's rate limits."""
+    forged: list[tuple[ProposalMessage, Block]] = []
+    costs = []
+
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage:
+        if sender == A and isinstance(sent, ProposalMessage):
+            forged.append(forged[0] if forged else with_junk(sent, net.hub))
+            return forged[0][0]
+        if sender == A and isinstance(sent, BlockByDigest):
+            return replace(sent, block=forged[0][1].encode())
+        if sender != A and isinstance(sent, ProposalMessage):
+            costs.append(len(sent.block.transaction_hashes))
+        if sender != A and isinstance(sent, GetTransactions):
+            costs.append(len(sent.hashes))
+        return sent
+
+    async def scenario() -> None:
+        net.hub.part(A, D)
+        await net.reach(D, 1)
+
+    net.run(change, scenario)
+    assert set(costs) == {0}
+    assert net.penalized() == {A}
+
+
+def test_no_size_limit_refuses_a_block_that_a_quorum_committed(
+    net: Net, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Earlier releases vote for a block with more transactions than a PROPOSAL can
+    list. Here D alone has a lower limit.
+    """
+
+    def excess(_: BoundBlock, context: Context) -> str:
+        return "too large" if context.ports.signer.address == D else ""
+
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        return None if isinstance(sent, GetBlocks) else sent
+
+    monkeypatch.setattr(BoundBlock, "excess", excess)
+    net.run(change, lambda: net.reach(D, 1))
+    assert net.drivers[D].head.header.coinbase == A
+
+
+@pytest.mark.parametrize("oldest", [1, 10**9], ids=["false height", "false pruning"])
+def test_one_false_height_does_not_make_a_node_with_few_peers_unready(
+    net: Net, oldest: int
+) -> None:
+    def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
+        if sender == D and isinstance(sent, Status):
+            net.send(D, to, OldestBlock(oldest))
+            return replace(sent, height=10**12)
+        return None if sender == D and isinstance(sent, Blocks) else sent
+
+    async def scenario() -> None:
+        await net.reach(A, 1)
+        net.hub.part(A, C)
+        for _ in range(20):
+            await asyncio.sleep(0.7)
+            status = net.drivers[A].status()
+            assert (status.is_at_head, status.needs_snapshot) == (True, False)
+            assert status.sync_target == status.height
+
+    net.run(change, scenario)

@@ -65,7 +65,7 @@ class Network:
 class Node:
     """An address exchange with a clock that the test controls."""
 
-    def __init__(self, endpoint: str = "", url: str = "") -> None:
+    def __init__(self, endpoint: str = "", url: str = "", own_ip: str = "") -> None:
         self.now_ms = 0
         self.network, self.saved = Network(), list[list[NodeRecord]]()
         self.book = AddressBook()
@@ -83,7 +83,11 @@ class Node:
             records=SimpleNamespace(save=self.saved.append),
             lanes=SimpleNamespace(background=self._run),
         )
-        settings = DriverSettings(endpoint=endpoint, public_url=url)
+        settings = DriverSettings(
+            endpoint=endpoint,
+            endpoint_at=lambda ip: f"{ip}:7" if ip == own_ip else "",
+            public_url=url,
+        )
         context: Any = SimpleNamespace(
             ports=ports,
             settings=settings,
@@ -204,6 +208,16 @@ async def test_the_loopback_of_another_machine_is_nobodys_address() -> None:
     assert not node.place_of(CARLA)
     node.hear(BEN, near)
     assert node.place_of(CARLA)
+
+
+async def test_one_false_report_of_its_ip_address_does_not_hide_a_node() -> None:
+    node = Node(own_ip="10.0.0.1")
+    node.connect(ANNA, "10.0.0.2:1", inbound=False)
+    node.connect(BEN, "10.0.0.3:1", inbound=False)
+    node.hear(ANNA, seen_as="10.9.9.9")
+    node.hear(BEN, seen_as="10.0.0.1")
+    node.pass_ms(CORRECTION_MS)
+    assert node.place_of(OWN) == "10.0.0.1:7"
 
 
 async def test_who_is_seen_elsewhere_by_two_members_says_so() -> None:

@@ -20,6 +20,7 @@ from chandlery.node.gossip.gossip import (
 from chandlery.node.gossip.messages import (
     MAX_BATCH_BYTES,
     MAX_BATCH_TRANSACTIONS,
+    MAX_TRANSACTION_BYTES,
     GetTransactions,
     Status,
     TransactionBatch,
@@ -377,19 +378,18 @@ def test_a_peer_whose_pool_stays_much_smaller_is_sent_ours_again() -> None:
 
 
 def test_an_answer_holds_what_is_there_within_the_limit_of_bytes() -> None:
-    pool = ListPool()
-    large = [bytes([n]) * (MAX_BATCH_BYTES // 2) for n in range(3)]
-    for raw in large[:2]:
+    pool, fitting = ListPool(), MAX_BATCH_BYTES // MAX_TRANSACTION_BYTES
+    *pooled, proposed = [bytes([n]) * MAX_TRANSACTION_BYTES for n in range(fitting + 1)]
+    for raw in pooled:
         pool.put(raw)
     gossip = Gossip(pool)
-    hashes = tuple(keccak256(raw) for raw in large)
-    absent = keccak256(b"absent")
-    answer = gossip.answer(GetTransactions(7, (absent, *hashes[:2])), {})
+    hashes = tuple(map(keccak256, pooled))
+    answer = gossip.answer(GetTransactions(7, (keccak256(b"absent"), *hashes)), {})
     assert answer.request_id == 7
-    assert answer.transactions == tuple(large[:2])
-    body = {hashes[2]: large[2]}
-    answer = gossip.answer(GetTransactions(8, (hashes[2], *hashes[:2])), body)
-    assert answer.transactions == (large[2], large[0])
+    assert answer.transactions == tuple(pooled)
+    body = {keccak256(proposed): proposed}
+    answer = gossip.answer(GetTransactions(8, (*body, *hashes)), body)
+    assert answer.transactions == (proposed, *pooled[:-1])
 
 
 def test_a_peer_that_came_back_is_a_new_one() -> None:
@@ -514,6 +514,14 @@ def test_who_answers_in_part_is_asked_for_the_rest_at_once() -> None:
     assert complete == []
     peer, _, hashes = asked(more)
     assert (peer, list(hashes)) == (B, HASHES[3:])
+
+
+def test_a_peer_that_lacks_the_first_transaction_is_not_asked_again_at_once() -> None:
+    fetch = fetcher()
+    _, request_id, _ = asked(fetch.want(BLOCK, HASHES, B, 0))
+    _, more = fetch.on_answer(B, request_id, HASHES[-1:], 10, PEERS)
+    peer, _, hashes = asked(more)
+    assert (peer, list(hashes)) == (A, HASHES[:-1])
 
 
 def test_who_has_nothing_or_stays_silent_makes_place_for_the_next() -> None:
