@@ -29,7 +29,13 @@ from urllib.parse import urlsplit
 
 from chandlery.bench.clients.failover import RECONNECT_TIMEOUT_S, Endpoints, Health
 from chandlery.bench.clients.http import HttpClient, Reply, RequestFailed
-from chandlery.bench.clients.interface import Answer, Design, Operation, Progress
+from chandlery.bench.clients.interface import (
+    SERVED,
+    Answer,
+    Design,
+    Operation,
+    Progress,
+)
 from chandlery.bench.clients.nodes import RETURNS_MAX, STILL_S, CatchUp
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import Descriptor
@@ -409,7 +415,8 @@ class CentralAdapter:
 
     async def _request_at(self, operation: Operation, at: str) -> Reply:
         if operation.step.operation == "browse":
-            return await self._http.request("GET", f"{at}/api/catalogue")
+            path = f"{at}/api/catalogue"
+            return await self._http.request("GET", path, expected_key=b'"skus"')
         me = self._shoppers.headers(operation.session.customer)
         reply = await self._request_as(me, at, operation)
         if reply.status != 401 or reply.reason != SIGNED_OUT:
@@ -586,7 +593,7 @@ class CentralAdapter:
 
 def _ok(operation: Operation, reply: Reply) -> Answer:
     if operation.step.operation != "place_order":
-        return Answer(Outcome.OK)
+        return SERVED
     body = reply.body
     return Answer(Outcome.OK, order=str(body["id"]), amount=int(body["total"]))
 

@@ -40,7 +40,13 @@ from chandlery.bench.clients.contract import (
 )
 from chandlery.bench.clients.failover import Health
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.interface import Answer, Design, Operation, Progress
+from chandlery.bench.clients.interface import (
+    SERVED,
+    Answer,
+    Design,
+    Operation,
+    Progress,
+)
 from chandlery.bench.clients.nodes import (
     BATCH_MAX,
     FinalTransaction,
@@ -308,7 +314,7 @@ class ChainAdapter:
         for result in await self._nodes.batch(node, calls):
             if isinstance(result, RpcRefusal):
                 raise result
-        return Answer(Outcome.OK)
+        return SERVED
 
     async def _transact(self, operation: Operation, node: int) -> Answer:
         """Send a transaction and wait for its final block. The caller cancels this at

@@ -253,10 +253,11 @@ class Connection(asyncio.Protocol):
         if self._header_bytes > HEADER_BYTES_MAX:
             self._fail(f"more than {HEADER_BYTES_MAX} bytes of headers")
             return
-        self._headers[name.decode("latin-1").lower()] = value.decode("latin-1")
+        self._headers[_header_name(name)] = value.decode("latin-1")
 
     def on_headers_complete(self) -> None:
-        framing = {"content-length", "transfer-encoding"} & self._headers.keys()
+        headers = self._headers
+        framing = "content-length" in headers or "transfer-encoding" in headers
         self._ends_at_close = not framing and self._parser.get_status_code() >= 200
 
     def on_body(self, body: bytes) -> None:
@@ -297,6 +298,11 @@ class Connection(asyncio.Protocol):
         self.may_be_kept = False
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_exception(ConnectionLost(message, self._begun))
+
+
+@lru_cache(maxsize=64)
+def _header_name(name: bytes) -> str:
+    return name.decode("latin-1").lower()
 
 
 class NotConnected(ConnectionError):
@@ -540,13 +546,20 @@ class HttpClient:
         body: object = None,
         headers: Mapping[str, str] | None = None,
         is_write: bool = False,
+        expected_key: bytes = b"",
     ) -> Reply:
-        """Send one request. Raises RequestFailed if no complete response arrives."""
+        """Send one request. Raises RequestFailed if no complete response arrives.
+
+        `expected_key` is a quoted JSON key, for callers that need only know that a
+        large document arrived. A successful response that has the braces of an object
+        and contains this key is not decoded, and its `body` is {}. The `body` of a
+        successful response without them is None.
+        """
         transport = self._transport
         assert transport is not None, "open() comes first"
         url = path if path.startswith("http") else next(self._urls) + path
         data = None if body is None else orjson.dumps(body)
-        all_headers = {**self._headers, **(headers or {})}
+        all_headers = {**self._headers, **headers} if headers else self._headers.copy()
         if data is not None:
             all_headers["Content-Type"] = "application/json"
         await self._limit.acquire(is_write)
@@ -556,7 +569,14 @@ class HttpClient:
             status, told, raw = await transport.exchange(method, url, all_headers, data)
         finally:
             self._limit.release()
+        if expected_key and status < 300:
+            return Reply(status, {} if _has_key(raw, expected_key) else None, told)
         return Reply(status, _json(raw), told)
+
+
+def _has_key(raw: bytes | None, key: bytes) -> bool:
+    text = (raw or b"").strip()
+    return text[:1] == b"{" and text[-1:] == b"}" and key in text
 
 
 def _json(raw: bytes | None) -> Any:

@@ -55,6 +55,10 @@ class Answer:
     final_ns: int | None = None
 
 
+SERVED = Answer(Outcome.OK)
+"""The result of a successful attempt that returns no data."""
+
+
 @dataclass(frozen=True, slots=True)
 class Design:
     """A candle design on sale: its shape, size and scent, and its unit price."""

@@ -46,6 +46,7 @@ from collections.abc import (
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
 from importlib.metadata import version
+from importlib.util import find_spec
 from multiprocessing import resource_tracker
 from operator import itemgetter
 from pathlib import Path
@@ -310,6 +311,9 @@ class LoadWorker(Actor):
 
 
 GENERATORS_MAX = 256
+CORES_PER_GENERATOR = 3
+"""Most cores are left to the target, for which a session costs more CPU time."""
+DEFAULT_GENERATORS_MAX = 16
 HERE = "processes of this machine"
 ANSWER_TIMEOUT_S = 30.0
 PREPARE_TIMEOUT_S = 600.0
@@ -345,6 +349,16 @@ class WorkerSettings:
         """
         remote = IN_CLUSTER if self.is_cluster else ELSEWHERE
         return {"count": count, "where": remote if self.address else HERE}
+
+
+def default_generators(cores: int) -> int:
+    """Return how many generator processes to run on a machine with `cores` cores.
+
+    The result is 1, which means this process, if the machine is small or the optional
+    package dask.distributed is missing.
+    """
+    count = min(cores // CORES_PER_GENERATOR, DEFAULT_GENERATORS_MAX)
+    return count if count > 1 and find_spec("distributed") else 1
 
 
 def worker_settings(

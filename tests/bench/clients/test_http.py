@@ -55,6 +55,7 @@ ANSWERS = {
     "/interim": b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n" + whole(JSON),
     "/until-close": b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n" + JSON,
     "/none": b"HTTP/1.1 204 No Content\r\n\r\n",
+    "/cut": whole(JSON[:-3]),
     "/words": whole(b"<p>candles</p>"),
     "/refused": whole(b'{"error":{"reason":"out_of_stock"}}', "422 Unprocessable"),
     "/large": whole(json.dumps("x" * 5000).encode()),
@@ -171,6 +172,20 @@ async def test_a_body_comes_whole_however_it_is_framed(client: str, path: str) -
         for _ in range(3):
             reply = await http_client.request("GET", path)
             assert (reply.status, reply.body) == (200, {"candles": [1, 2, 3]})
+
+
+@both
+async def test_undecoded_body_is_still_checked_for_its_key(client: str) -> None:
+    async with meeting(client) as (http_client, _):
+
+        async def get(path: str, key: bytes = b'"candles"') -> http.Reply:
+            return await http_client.request("GET", path, expected_key=key)
+
+        assert [(await get(path)).body for path in ("/json", "/gzip")] == [{}, {}]
+        for path in ("/cut", "/words", "/none"):
+            assert (await get(path)).body is None
+        assert (await get("/json", b'"skus"')).body is None
+        assert (await get("/refused")).reason == "out_of_stock"
 
 
 @both

@@ -35,6 +35,7 @@ from chandlery.bench.load.workers import (
     Ping,
     WorkerPool,
     WorkerSettings,
+    default_generators,
     merge_histories,
     merge_lags,
     offset_of,
@@ -501,3 +502,13 @@ def test_a_run_with_workers_is_stopped_gone_on_with_and_done_again(
             assert len(shares) == WORKERS
             assert all(shares)
             assert sum(shares) == facts["load"]["sessions"]
+
+
+def test_default_generators_grow_with_the_cores_if_dask_is_installed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    finder = "chandlery.bench.load.workers.find_spec"
+    monkeypatch.setattr(finder, lambda name: object())
+    assert [default_generators(n) for n in (1, 4, 6, 16, 256)] == [1, 1, 2, 5, 16]
+    monkeypatch.setattr(finder, lambda name: None)
+    assert default_generators(16) == 1

@@ -1,0 +1,93 @@
+"""Tests of how the chain's client divides requests among validators and followers."""
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chandlery.bench.clients.chain import ChainAdapter
+from chandlery.bench.clients.contract import Shop
+from chandlery.bench.clients.control import Control
+from chandlery.bench.clients.factory import make_adapter
+from chandlery.bench.clients.interface import Answer, Operation
+from chandlery.bench.results.folder import Outcome
+from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.workload.scenario import Session, Step
+
+VALIDATORS, FOLLOWERS = {0, 1, 2, 3}, {4, 5}
+BROWSE, TRACK = (Step(name, 0.0, 0, 1, "ab" * 32) for name in ("browse", "track"))
+ORDER = replace(BROWSE, operation="place_order")
+
+
+def operation_of(step: Step, customer: int = 0, order: str | None = "1") -> Operation:
+    session = Session(customer, 0.0, customer, "buyer", (step,))
+    return Operation(session, 0, step, order, attempt=1)
+
+
+@pytest.fixture
+def adapter() -> ChainAdapter:
+    names = [f"node{n}" for n in range(1, 7)]
+    urls = [f"http://127.0.0.1:{n}" for n in range(1, 7)]
+    shop = Shop("0x" + "11" * 20)
+    return ChainAdapter(urls, names, shop, [], "aiohttp", followers=names[4:])
+
+
+def readers(adapter: ChainAdapter, step: Step) -> list[int]:
+    """Return the node that each of eight customers reads from."""
+    return [adapter._readers_for(operation_of(step, n)).choose(n) for n in range(8)]
+
+
+def test_reads_and_writes_are_spread_evenly_over_their_nodes(adapter) -> None:
+    assert readers(adapter, BROWSE) == [4, 5] * 4
+    assert [adapter._writers.choose(n) for n in range(8)] == [0, 1, 2, 3] * 2
+
+
+def test_writes_never_fail_over_to_a_follower(adapter) -> None:
+    adapter._nodes.leave_out(3)
+    chosen = {adapter._writers.choose(3, attempt) for attempt in range(1, 9)}
+    assert chosen == VALIDATORS - {3}
+
+
+def test_reads_fail_over_to_a_follower_first_and_then_to_validators(adapter) -> None:
+    adapter._nodes.leave_out(5)
+    assert set(readers(adapter, BROWSE)) == {4}
+    adapter._nodes.leave_out(4)
+    assert set(readers(adapter, BROWSE)) == VALIDATORS
+
+
+def test_own_data_is_read_only_from_nodes_that_have_the_last_write(adapter) -> None:
+    adapter._written_in = dict.fromkeys(range(8), 7)
+    adapter._watcher.reached = [6, 7, 6, 6, 6, 6]
+    assert set(readers(adapter, TRACK)) == {1}
+    assert set(readers(adapter, BROWSE)) == FOLLOWERS
+    adapter._watcher.reached[5] = 7
+    assert set(readers(adapter, TRACK)) == {5}
+
+
+@pytest.mark.system
+async def test_order_is_tracked_although_the_follower_is_dead(tmp_path: Path) -> None:
+    launcher = Launcher("validators-1-followers-1", tmp_path, cores=0.5)
+    try:
+        running = await launcher.start()
+        client: Any = make_adapter(running.descriptor, running.folder)
+        control = Control(str(running.descriptor.control))
+        await client.open()
+        try:
+            await client.catalogue()
+            await client.provision([operation_of(ORDER).session], 1, lambda _: None)
+            placed: Answer = await client.perform(operation_of(ORDER, order=None))
+            track = operation_of(TRACK, order=placed.order)
+            async with asyncio.timeout(60):
+                while client._readers_for(track).choose(0) != 1:  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+            assert (await client.perform(track)).outcome is Outcome.OK
+            await control.request("kill", component="node2")
+            attempts = [await client.perform(replace(track, attempt=n)) for n in (1, 2)]
+            assert attempts[-1].outcome is Outcome.OK
+        finally:
+            await client.close()
+            await control.close()
+    finally:
+        await launcher.stop()
