@@ -68,6 +68,8 @@ class Rung:
     # Regions that have their own load balancer and app servers. DNS directs each client
     # to the nearest one.
     web_regions: tuple[str, ...] = ()
+    # Number of threads of each HAProxy process, or 0 for one per core.
+    proxy_threads: int = 0
 
     @property
     def dns_regions(self) -> tuple[str, ...]:

@@ -159,6 +159,7 @@ def elected_cluster(
             (port, health_port),
             nodes,
             detection.proxy,
+            rung.proxy_threads,
         )
         dsn = f"postgresql://shop:{secrets.shop}@{LOOPBACK}:{port}/{DATABASE}"
         return Access(dsn, [proxy])

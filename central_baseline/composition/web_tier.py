@@ -547,6 +547,7 @@ def balanced_tier(
             tier.layout.log(name),
             tier.detection.balancer,
             partial(tier.rung.is_remote, balancer=name),
+            tier.rung.proxy_threads,
         )
         haproxies[name] = BalancerServer(place, members)
     runtime = Balancers([haproxy.runtime for haproxy in haproxies.values()])

@@ -36,6 +36,7 @@ from chandlery.common.processes.children import Command
 BACKEND = "app"
 MAX_CONNECTIONS = 4000
 MAX_PROXY_CONNECTIONS = 1000
+MAX_THREADS = 64
 SPARE_FILES = 200
 """Open files that HAProxy may use for its listeners, health checks and threads."""
 MAX_REQUESTS_PER_SERVER = 256
@@ -146,6 +147,7 @@ class BalancerPlace:
     # Given an app server's name, returns True if that server is in another region.
     # HAProxy uses such backup servers only when no server in its own region is healthy.
     is_backup: Callable[[str], bool] = _never
+    threads: int = 0  # With 0, HAProxy runs one thread per core.
 
     @property
     def socket(self) -> Path:
@@ -197,6 +199,11 @@ def _file_limit(connections: int) -> str:
     return f"fd-hard-limit {2 * connections + SPARE_FILES}"
 
 
+def _thread_limit(threads: int) -> str:
+    """Return the haproxy.cfg line that limits the threads, or "" for one per core."""
+    return f"    nbthread {min(threads, MAX_THREADS)}\n" if threads else ""
+
+
 def _shedding_rules() -> str:
     return f"""\
     acl is_read method GET HEAD OPTIONS
@@ -225,7 +232,7 @@ global
     log stdout format raw local0 notice
     stats socket {quote(str(place.socket))} mode 600 level admin
     {_file_limit(MAX_CONNECTIONS)}
-    hard-stop-after 5s
+{_thread_limit(place.threads)}    hard-stop-after 5s
 
 {resolvers}defaults
     mode http
@@ -386,15 +393,21 @@ class DatabaseProxy(InstalledServer):
         ports: tuple[int, int],
         nodes: Sequence[NodePlace],
         checks: HealthChecks = PRIMARY_CHECKS,
+        threads: int = 0,
     ) -> None:
         """Create the proxy. `ports` is (database port, health check port)."""
         super().__init__(folder, log, f"{LOOPBACK}:{ports[0]}")
         self._ports = ports
         self._nodes = nodes
+        self._threads = threads
         self._checks = checks
 
     def files(self) -> dict[str, str]:
-        return {"haproxy.cfg": proxy_config(self._ports, self._nodes, self._checks)}
+        return {
+            "haproxy.cfg": proxy_config(
+                self._ports, self._nodes, self._checks, threads=self._threads
+            )
+        }
 
     def command(self) -> Command:
         return self.started("-db", "-f", str(self.folder / "haproxy.cfg"))
@@ -410,12 +423,13 @@ def proxy_config(
     checks: HealthChecks = PRIMARY_CHECKS,
     names_move: bool = False,
     health_host: str = LOOPBACK,
+    threads: int = 0,
 ) -> str:
     """Return the content of haproxy.cfg for a proxy to the primary database.
 
     Pass `names_move=True` if the database nodes' IP addresses can change, so that
     HAProxy re-resolves their host names. The proxy's own health endpoint listens on
-    `health_host`.
+    `health_host`. With 0 `threads`, HAProxy runs one per core.
     """
     port, health_port = ports
     resolvers, options = (RESOLVERS, RESOLVED) if names_move else ("", "")
@@ -427,7 +441,7 @@ def proxy_config(
 global
     log stdout format raw local0 notice
     {_file_limit(MAX_PROXY_CONNECTIONS)}
-
+{_thread_limit(threads)}
 {resolvers}defaults
     log global
     timeout connect {checks.connect_ms}ms
