@@ -135,7 +135,7 @@ FIXED_SETTINGS = (
 DEV_CHAIN_ONLY = (
     *("compat", "block_time", "no_mining", "allow_host"),
     *("cors", "gas_limit", "sources", "timestamps", "code_size_limit", "fork_url"),
-    "derivation_path",
+    *("derivation_path", "clock"),
     *NAMES,
 )
 
@@ -306,6 +306,12 @@ def _add_sealing(parser: argparse.ArgumentParser) -> None:
         help="rising (default), or shared, which lets a block have its parent's "
         "timestamp, as on a validator network",
     )
+    parser.add_argument(
+        "--clock",
+        choices=("wall", "virtual"),
+        help="wall (default), or virtual, with which time moves only with blocks and "
+        "on request",
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -335,6 +341,7 @@ def run(arguments: argparse.Namespace) -> int:
         block_time_s=arguments.block_time or 0.0,
         automine=not arguments.no_mining,
         timestamps=arguments.timestamps or RISING,
+        clock=arguments.clock or "wall",
         gas_limit=arguments.gas_limit or GAS_LIMIT,
         hardfork=arguments.hardfork,
         derivation_path=arguments.derivation_path or "",

@@ -201,9 +201,14 @@ class DevRules(HeaderRules):
     fork: Hardfork = Hardfork.PRAGUE
 
     def base_fee_after(self, parent: Header) -> int:
-        """Return `next_base_fee` if it is set, and the EIP-1559 fee otherwise."""
+        """Return `next_base_fee` if it is set, and the EIP-1559 fee otherwise.
+
+        As in anvil, a base fee of zero stays zero even after a full block.
+        """
         if self.next_base_fee is not None:
             return self.next_base_fee
+        if not parent.base_fee_per_gas:
+            return 0
         # `slots=True` recreates the class, which breaks super() without arguments.
         return HeaderRules.base_fee_after(self, parent)
 

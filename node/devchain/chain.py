@@ -38,7 +38,7 @@ from chandlery.node.devchain.blocks import (
     Step,
     numbered,  # noqa: F401
 )
-from chandlery.node.devchain.clock import ClockState, DevClock
+from chandlery.node.devchain.clock import DevClock
 from chandlery.node.devchain.skipped import SkippedBlocks
 from chandlery.node.driver.heads import Topic
 from chandlery.node.driver.transactions import answers_of
@@ -175,8 +175,8 @@ class MiningChain(Chain):
     def begin_anew(self) -> None:
         """Reset the settings, clock and pool to their values at the first block."""
         self.environment = self.first_environment
-        self.clock.state = ClockState()
         begun = self.sealed.at(self.first.height)
+        self.clock.reset((begun.header if begun else self.head).timestamp)
         if self.forked is not None and begun is not None:
             self.clock.go_on_from(begun.block.header.timestamp)
         self.impersonated: frozenset[Address] = frozenset()
@@ -933,10 +933,13 @@ class Sealer:
             self._task = None
 
     async def _run(self, interval_s: float) -> None:
+        def pass_interval(_: int) -> None:
+            self._chain.clock.on_interval(int(interval_s), self._chain.head.timestamp)
+
         while True:
             await asyncio.sleep(interval_s)
             try:
-                await self._chain.mine()
+                await self._chain.mine(1, pass_interval)
             except RemoteFailed as error:  # Keep going: the upstream node may recover.
                 log.warning("no block was mined: %s", error)
 

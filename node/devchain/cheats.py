@@ -107,11 +107,15 @@ class MiningMethods:
         """Mine blocks. Params: [count, seconds to add to the clock before each]."""
         blocks, interval_s = _asked_to_mine(raw)
 
-        def move(_: int) -> None:
-            if interval_s:
-                self._increase(interval_s)
+        # A fixed timestamp interval already adds its seconds to each block.
+        step_s = self._chain.clock.state.step_s or 0
+        spacing_s = max(interval_s or 0, step_s)
 
-        await self._chain.mine(blocks, move, spacing_s=interval_s)
+        def move(_: int) -> None:
+            if spacing_s > step_s:
+                self._increase(spacing_s - step_s)
+
+        await self._chain.mine(blocks, move, spacing_s=spacing_s)
 
     async def hardhat_mine(self, raw: Any) -> None:
         """Mine blocks. Params: [count, seconds between blocks].
@@ -453,7 +457,11 @@ class CheatMethods:
 
     async def set_next_base_fee(self, raw: Any) -> None:
         """Set the next block's base fee. Params: [wei per gas]."""
-        self._set(next_base_fee=Params(raw, 1).quantity(0, 2**128 - 1))
+        fee = Params(raw, 1).quantity(0, 2**128 - 1)
+        if self._chain.environment.waived_base_fee is None:
+            self._set(next_base_fee=fee)
+        else:  # A pending zero-fee transaction keeps the next block's base fee at zero.
+            self._set(waived_base_fee=fee)
 
     async def set_prev_randao(self, raw: Any) -> None:
         """Set the next block's prevRandao. Params: [32 bytes]."""

@@ -4,11 +4,20 @@ By default, a timestamp is the wall clock plus an adjustable offset. The user ca
 instead set the next block's timestamp, or a fixed interval between blocks. Each
 timestamp is greater than the parent block's, as many contracts assume. Optionally,
 blocks may share a timestamp, as on a validator network with several blocks per second.
+
+A virtual clock ignores the wall clock: time moves only with blocks and on request.
 """
 
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+
+WALL, VIRTUAL, AUTO = CLOCKS = "wall", "virtual", "auto"
+"""The kinds of clock. AUTO follows the wall clock until the user sets or advances the
+time, and is virtual from then on.
+"""
+VIRTUAL_START_S = 1_767_225_600
+"""The default time of a virtual clock's first block: 2026-01-01 00:00 UTC."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,11 +28,13 @@ class ClockState:
     next_s: int | None = None
     step_s: int | None = None
     set_s: int = 0
-    """The Unix time that was last passed to `set_time`. With a fixed block interval,
+    """The Unix time to which the user last moved the clock. With a fixed interval,
     the next block's timestamp is at least `set_s + step_s`.
     """
     is_moved: bool = False
     """Whether the user has changed the clock since the latest block was mined."""
+    stopped_s: int | None = None
+    """The time that replaces the wall clock while the clock is virtual."""
 
 
 class TimeGoesBack(ValueError):
@@ -47,12 +58,30 @@ class DevClock:
     """Chooses the timestamp of the next block; `now` is the wall clock."""
 
     def __init__(
-        self, now: Callable[[], int] = wall_s, is_shared: bool = False
+        self, now: Callable[[], int] = wall_s, is_shared: bool = False, kind: str = WALL
     ) -> None:
-        self._now = now
+        self._wall, self._kind = now, kind
         self._least_s = 0 if is_shared else 1
         """Minimum number of seconds between two blocks."""
         self.state = ClockState()
+
+    def reset(self, first_s: int) -> None:
+        """Undo all adjustments. `first_s` is the timestamp of the first block."""
+        self.state = ClockState(stopped_s=first_s if self._kind == VIRTUAL else None)
+
+    def _now(self) -> int:
+        return self._wall() if self.state.stopped_s is None else self.state.stopped_s
+
+    def _stop(self, at_s: int) -> None:
+        """Turn an AUTO clock that is still running into a virtual one at `at_s`."""
+        if self._kind == AUTO and self.state.stopped_s is None:
+            self.state = replace(self.state, stopped_s=at_s - self.state.offset_s)
+
+    def on_interval(self, interval_s: int, parent_s: int) -> None:
+        """Let a virtual clock pass the interval that precedes a periodic block."""
+        if self.state.stopped_s is not None:
+            offset = parent_s + interval_s - self.state.stopped_s
+            self.state = replace(self.state, offset_s=max(offset, self.state.offset_s))
 
     def next_timestamp(self, parent_s: int) -> int:
         """Return the timestamp that the next block would get. This changes nothing."""
@@ -84,26 +113,35 @@ class DevClock:
 
         `parent_s` is the latest block's timestamp. Mining many blocks in one second can
         push that timestamp ahead of the clock. The seconds are then added to `parent_s`
-        instead.
+        instead. An AUTO clock stops at `parent_s`, so that a pause since the latest
+        block does not count.
         """
-        now = self._now()
-        from_s = max(now + self.state.offset_s, parent_s)
-        self.state = replace(self.state, offset_s=from_s + by_s - now, is_moved=True)
-        return self.state.offset_s
+        self._stop(parent_s)
+        now, state = self._now(), self.state
+        from_s = max(now + state.offset_s, parent_s)
+        state = replace(state, offset_s=from_s + by_s - now, is_moved=True)
+        if state.step_s is not None:
+            state = replace(state, set_s=max(parent_s, state.set_s) + by_s)
+        if state.next_s is not None and state.stopped_s is not None:
+            state = replace(state, next_s=state.next_s + by_s)
+        self.state = state
+        return state.offset_s
 
     def set_time(self, to_s: int) -> int:
         """Set the clock to the Unix time `to_s`. Return the number of seconds by which
         the clock moved forward, or 0 if it moved backward.
         """
-        now = self._now()
-        ahead = max(0, to_s - now - self.state.offset_s)
-        self.state = ClockState(to_s - now, None, self.state.step_s, to_s, True)
-        return ahead
+        self._stop(self._now() + self.state.offset_s)
+        now, state = self._now(), self.state
+        self.state = ClockState(
+            to_s - now, None, state.step_s, to_s, True, state.stopped_s
+        )
+        return max(0, to_s - now - state.offset_s)
 
     def go_on_from(self, head_s: int) -> None:
         """Set the clock to `head_s`, and clear any timestamp set for the next block."""
-        offset = head_s - self._now()
-        self.state = ClockState(offset, None, self.state.step_s)
+        offset, state = head_s - self._now(), self.state
+        self.state = ClockState(offset, None, state.step_s, stopped_s=state.stopped_s)
 
     def set_next(self, to_s: int, parent_s: int) -> None:
         """Set the timestamp of the next block only. Raises TimeGoesBack."""
@@ -113,6 +151,7 @@ class DevClock:
                 f"timestamp error: {to_s} is not {least} the previous block's "
                 f"{parent_s}"
             )
+        self._stop(parent_s)
         self.state = replace(self.state, next_s=to_s, is_moved=True)
 
     def set_step(self, step_s: int | None) -> bool:

@@ -31,7 +31,16 @@ from chandlery.node.devchain.cheats import (
     ResetMethod,
     under_all_names,
 )
-from chandlery.node.devchain.clock import DevClock, clock_from, wall_s
+from chandlery.node.devchain.clock import (
+    AUTO,
+    CLOCKS,
+    VIRTUAL,
+    VIRTUAL_START_S,
+    WALL,
+    DevClock,
+    clock_from,
+    wall_s,
+)
 from chandlery.node.devchain.compat import (
     HARDHAT,
     DevMethods,
@@ -40,12 +49,12 @@ from chandlery.node.devchain.compat import (
     add_tags,
 )
 from chandlery.node.devchain.dump import MAX_PACKED_BYTES
+from chandlery.node.devchain.fees import PricedCalls
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.devchain.history import Snapshots
 from chandlery.node.devchain.journal import Journal
 from chandlery.node.devchain.output import (
     EXPLAINED,
-    TRACE,
     ChainLog,
     ExplainedCalls,
     print_traces,
@@ -134,8 +143,8 @@ class DevSettings:
     balance: int = BALANCE_WEI
     """The initial balance of each account, in wei."""
     timestamp: int | None = None
-    """The Unix time of the first block; None means now. The chain's clock continues
-    from this time.
+    """The Unix time of the first block; None means now, or 2026-01-01 with a virtual
+    clock. The chain's clock continues from this time.
     """
     number: int = 0
     """The number of the first block."""
@@ -169,6 +178,11 @@ class DevSettings:
     """
     derivation_path: str = ""
     """The derivation path of the accounts' keys; empty selects m/44'/60'/0'/0."""
+    clock: str = WALL
+    """With "virtual", time moves only with blocks and on request. With "wall", it also
+    follows the wall clock. "auto", the default of `DevChain` and the fixtures, is
+    "wall" until the time is set or advanced, and "virtual" from then on.
+    """
 
     @property
     def has_gas_cap(self) -> bool:
@@ -201,24 +215,25 @@ class DevNode:
         self.rpc = RpcService(self.chain, settings.rpc)
         self.dispatcher = self.rpc.dispatcher
         wallet = WalletMethods(self.chain, keys, settings.rpc.call_gas_cap)
+        limits = settings.rpc.call_gas_cap, settings.rpc.call_timeout_ms
+        self.calls = PricedCalls(chain, *limits)
+        self.any_sender = AnySenderMethods(chain, keys, wallet, limits[0])
         for table in (
+            {"eth_call": self.calls.call, "eth_estimateGas": self.calls.estimate_gas},
             wallet.table(),
             MiningMethods(self.snapshots, self.sealer, wallet).table(),
             cheats.table(),
-            AnySenderMethods(
-                self.chain, keys, wallet, settings.rpc.call_gas_cap
-            ).table(),
+            self.any_sender.table(),
         ):
             self.dispatcher.extend(table)
-        fork, asked = chain.genesis.consensus.rules.fork, settings.rpc
+        fork = chain.genesis.consensus.rules.fork
         if fork < Hardfork.SHANGHAI:
-            limits = asked.call_gas_cap, asked.call_timeout_ms
             traces = TracingMethods(self.chain, *limits, fork)
             self.dispatcher.extend(traces.table())
-        handlers = self.dispatcher.handlers((*EXPLAINED, TRACE, CONFIG))
+        handlers = self.dispatcher.handlers((*EXPLAINED, CONFIG))
         self.dispatcher.extend(HardforkMethods(fork, handlers[CONFIG]).table())
         first = "0x" + keys[0].address.hex()
-        calls = ExplainedCalls(self.report, handlers, first)
+        calls = ExplainedCalls(self.report, handlers, first, self.calls)
         self.dispatcher.extend(calls.table())
         self.dispatcher.extend(DevMethods(self.chain, self.dispatcher).table())
         self._add_forking(settings)
@@ -292,8 +307,9 @@ class DevNode:
             raise ValueError(f"hardfork must be one of {', '.join(HARDFORKS)}")
         path = parse_path(settings.derivation_path)
         keys = derive_accounts(settings.mnemonic, settings.accounts, path)
+        settings = _with_clock(settings)
         is_shared = settings.timestamps == SHARED
-        clock = DevClock(clock_from(settings.timestamp), is_shared)
+        clock = DevClock(clock_from(settings.timestamp), is_shared, settings.clock)
         journal = Journal.open(settings.directory) if settings.directory else None
         forks = journal.fork_settings(settings.fork) if journal else settings.fork
         genesis = journal.genesis if journal else None
@@ -334,6 +350,17 @@ class DevNode:
         self.report.stop()
         await self.rpc.stop()
         self.chain.close()
+
+
+def _with_clock(settings: DevSettings) -> DevSettings:
+    """Resolve the kind of clock and its start. Raises ValueError."""
+    if settings.clock not in CLOCKS:
+        raise ValueError(f"clock must be one of {', '.join(CLOCKS)}")
+    if settings.clock == AUTO and settings.timestamp is not None:
+        return replace(settings, clock=VIRTUAL)
+    if settings.clock == VIRTUAL and settings.timestamp is None:
+        return replace(settings, timestamp=VIRTUAL_START_S)
+    return settings
 
 
 def plain_base(

@@ -12,7 +12,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, NamedTuple
 
 from chandlery.node.chain.block import Block, decode_receipt, gas_used_each
@@ -21,6 +21,8 @@ from chandlery.node.chain.transaction import decode_transaction
 from chandlery.node.devchain.blocks import Step
 from chandlery.node.devchain.chain import MiningChain
 from chandlery.node.devchain.cheats import CheatMethods
+from chandlery.node.devchain.fees import PricedCalls
+from chandlery.node.devchain.frames import FailedCall, Steps, called_address, origin
 from chandlery.node.devchain.later_forks import (
     INVALID_OPCODE,
     has_invalid_opcode,
@@ -31,7 +33,7 @@ from chandlery.node.devchain.sources.project import Sources, last_counters
 from chandlery.node.devchain.traces import NAME, Contracts, printed, tree_lines
 from chandlery.node.devchain.transact import TRANSACT
 from chandlery.node.driver.heads import BlockAndReceipts, Topic
-from chandlery.node.execution.calls import revert_reason
+from chandlery.node.execution.calls import ERROR, PANIC, revert_reason
 from chandlery.node.execution.executor import StateView, TracerConfig, UnknownState
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.rpc.dispatch import Handler, Methods
@@ -43,9 +45,11 @@ CALL_TRACER = TracerConfig("callTracer", {"onlyTopCall": False})
 PLAIN_STEPS = TracerConfig("", {"disableStack": True, "disableStorage": True})
 
 
-Trace = Callable[[Mapping[str, Any]], Awaitable[Any]]
-"""A function that runs debug_traceCall with the given options and returns the result.
-"""
+MAX_STEPPED_GAS = 3_000_000
+"""A call that runs out of gas after more than this is not traced opcode by opcode."""
+
+Trace = Callable[[TracerConfig], Awaitable[Any]]
+"""A function that runs a call with the given tracer and returns the trace."""
 
 
 class Explained(NamedTuple):
@@ -59,6 +63,8 @@ class Explained(NamedTuple):
     """A hint for each opcode or precompile that failed because it needs a later hard
     fork.
     """
+    failed: FailedCall | None = None
+    """The trace of the failure, from which the call tree is formatted."""
 
 
 class Traced(NamedTuple):
@@ -111,7 +117,7 @@ class Explainer:
         return self._fork < max(Hardfork)
 
     def _wants_steps(self, trace: Mapping[str, Any]) -> bool:
-        if self._needs_steps or (self._sources and trace.get("error")):
+        if self._needs_steps or (self._sources and has_failing_line(trace)):
             return True
         return self._is_outdated and has_invalid_opcode(trace)
 
@@ -161,12 +167,12 @@ class Explainer:
     async def explain_call(self, trace: Trace) -> Explained:
         """Return a call's console output and failure reason. Raises RpcError.
 
-        `trace` is a function that re-executes the call with the given tracer options.
+        `trace` is a function that re-executes the call with the given tracer.
         """
-        tree, steps = await trace({"tracer": CALL_TRACER.name}), None
+        tree, steps = await trace(CALL_TRACER), None
         if self._wants_steps(tree):
             with contextlib.suppress(RpcError):  # The opcode trace may be too long.
-                steps = await trace(PLAIN_STEPS.options)
+                steps = await trace(PLAIN_STEPS)
         return self._explained(self._chain.head.digest, tree, steps)
 
     def _explained(
@@ -183,22 +189,45 @@ class Explainer:
         ran = steps["structLogs"] if steps else None
         if self._on_traced is not None:
             self._on_traced(Traced(digest, trace, ran, is_transaction))
-        lines = list(printed(trace))
-        later = hints(self._fork, trace, ran or ()) if self._is_outdated else ()
-        if not trace.get("error"):
-            return Explained(lines, hints=later)
-        output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
-        failure = failure_of(trace, self._sources.errors_for(output))
-        return Explained(lines, failure, self._line(digest, trace, steps), later)
 
-    def _line(self, digest: Hash32, trace: Mapping[str, Any], steps: Any) -> str | None:
-        if steps is None:
-            return None
-        try:
-            view = self._chain.view(digest)
-        except UnknownState:
-            return None
-        return failing_line(self._sources, trace, steps["structLogs"], view.code)
+        def code_of(at: Address) -> bytes:
+            try:
+                return self._chain.view(digest).code(at)
+            except UnknownState:
+                return b""
+
+        return explain(self._sources, self._fork, trace, ran or (), code_of)
+
+
+def has_failing_line(trace: Mapping[str, Any]) -> bool:
+    """Return whether a call failed, and an opcode trace can show where."""
+    if str(trace.get("error")).startswith("out of gas"):
+        return int(trace["gasUsed"], 16) <= MAX_STEPPED_GAS
+    return bool(trace.get("error"))
+
+
+def explain(
+    sources: Sources,
+    fork: Hardfork,
+    trace: Mapping[str, Any],
+    steps: Steps,
+    code_of: Callable[[Address], bytes],
+) -> Explained:
+    """Extract the console output and the failure from a callTracer result.
+
+    `steps` is the opcode trace, which may be empty.
+    """
+    lines = list(printed(trace))
+    later = hints(fork, trace, steps) if fork < max(Hardfork) else ()
+    if not trace.get("error"):
+        return Explained(lines, hints=later)
+    output = bytes.fromhex(str(trace.get("output", "0x"))[2:])
+    failed = FailedCall.of(trace, steps, code_of)
+    line = failing_line(sources, trace, steps, lambda at: failed.codes.get(at, b""))
+    known = sources.of(failed.codes.get(called_address(origin(trace)), b""))
+    errors = Interface(known.abi if known and output[:4] not in (ERROR, PANIC) else ())
+    errors = errors if errors.error_entry(output) else sources.errors_for(output)
+    return Explained(lines, failure_of(trace, errors), line, later, failed)
 
 
 def _steps_of(view: StateView, block: bytes, count: int) -> list[Any]:
@@ -402,6 +431,14 @@ class ChainLog:
             self._lines.clear()
 
 
+HALTS = (
+    *("out of gas", "invalid opcode", "invalid jump destination", "stack underflow"),
+    *("stack limit reached", "write protection", "return data out of bounds"),
+    *("max code size exceeded", "invalid code", "contract address collision"),
+    *("max call depth exceeded", "execution failed"),
+)
+"""The prefixes of the error messages for EVM failures other than REVERT."""
+ESTIMATE_FAILED = "gas required exceeds allowance"
 CALL, SEND, TRACE = "eth_call", "eth_sendTransaction", "debug_traceCall"
 EXPLAINED = (CALL, "eth_estimateGas", SEND, TRANSACT)
 
@@ -410,16 +447,20 @@ class ExplainedCalls:
     """Wraps `eth_call` and similar methods to log console output and failures."""
 
     def __init__(
-        self, report: ChainLog, methods: Mapping[str, Handler], sender: str
+        self,
+        report: ChainLog,
+        methods: Mapping[str, Handler],
+        sender: str,
+        calls: PricedCalls,
     ) -> None:
         """Wrap the JSON-RPC handlers that are listed in EXPLAINED.
 
-        `methods` must contain those handlers and the one for `debug_traceCall`.
-        `sender` is the default sender of transactions.
+        `methods` must contain those handlers. `sender` is the default sender of
+        transactions, and `calls` traces the calls.
         """
         self._report = report
         self._methods = methods
-        self._sender = sender
+        self._sender, self._calls = sender, calls
 
     def table(self) -> Methods:
         """Return the handlers by method name."""
@@ -435,7 +476,8 @@ class ExplainedCalls:
             except RpcError as error:
                 has_words = explainer.traces_all or explainer.knows_sources
                 is_invalid = error.message.startswith(INVALID_OPCODE)
-                if has_words and (is_invalid or error.code == EXECUTION_REVERTED):
+                is_halt = error.message.startswith((*HALTS, ESTIMATE_FAILED))
+                if has_words and (error.code == EXECUTION_REVERTED or is_halt):
                     later = await self._tell(name, raw)
                     # Add the hint only to "invalid opcode" errors. Revert messages must
                     # stay unchanged, because clients parse them.
@@ -452,20 +494,11 @@ class ExplainedCalls:
         """Trace and log a call. Return a hint for each opcode or precompile in the call
         that needs a later hard fork.
         """
-        params = Params(raw, 4)
-        request = params.object(0)
         if name == SEND:
-            request = {"from": self._sender, **request}
-        overrides = {
-            "stateOverrides": params.raw(2),
-            "blockOverrides": params.raw(3),
-        }
-        block = params.raw(1) or ("latest" if name == CALL else "pending")
+            raw = [{"from": self._sender, **Params(raw, 1).object(0)}]
         with contextlib.suppress(RpcError):  # Tracing may time out.
             explained = await self._report.explainer.explain_call(
-                lambda options: self._methods[TRACE](
-                    [request, block, {**overrides, **options}]
-                )
+                partial(self._calls.trace, raw, name != CALL)
             )
             self._report.tell(name, explained)
             return explained.hints

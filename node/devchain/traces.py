@@ -14,6 +14,7 @@ from functools import cache
 from itertools import chain, product
 from typing import Any, NamedTuple
 
+from chandlery.node.devchain.frames import called_address, origin
 from chandlery.node.devchain.sources.interfaces import (
     Abi,
     Interface,
@@ -163,15 +164,18 @@ class Contracts:
         sources: Sources,
         codes: Mapping[Address, bytes],
         published: Mapping[str, Abi],
+        identified: Mapping[Address, SourceMap] | None = None,
     ) -> None:
         """Identify contracts by looking up their bytecode in `sources`.
 
         `codes` maps addresses to bytecode. `published` maps contract names to fallback
-        ABIs. The ABIs in `sources` take precedence over them.
+        ABIs. The ABIs in `sources` take precedence over them. `identified` has the
+        contracts that the caller already knows.
         """
         self._sources = sources
         self.names: dict[Address, str] = {}
         maps = {at: found for at, code in codes.items() if (found := sources.of(code))}
+        maps |= identified or {}
         for at, found in maps.items():
             taken = set(self.names.values())
             numbered = (f"{found.name}#{n}" for n in range(2, len(maps) + 2))
@@ -205,16 +209,25 @@ class Contracts:
 
 
 def tree_lines(
-    trace: Mapping[str, Any], contracts: Contracts, paint: Paint
+    trace: Mapping[str, Any],
+    contracts: Contracts,
+    paint: Paint,
+    source_lines: Mapping[int, str] | None = None,
 ) -> Iterator[str]:
-    """Yield the lines of a transaction's call tree."""
-    printer = _Printer(contracts, paint)
+    """Yield the lines of a transaction's call tree.
+
+    `source_lines` maps the `id` of a call in `trace` to the source line to show for it.
+    """
+    printer = _Printer(contracts, paint, source_lines or {})
     yield printer.call(trace)
     yield from printer.below(trace, "")
 
 
 class _Printer:
-    def __init__(self, contracts: Contracts, paint: Paint) -> None:
+    def __init__(
+        self, contracts: Contracts, paint: Paint, source_lines: Mapping[int, str]
+    ) -> None:
+        self._source_lines = source_lines
         self._contracts = contracts
         self._paint = paint
 
@@ -235,9 +248,11 @@ class _Printer:
         for at in range(len(calls) + 1):
             for position, log in logs:
                 if position == at:
-                    yield _Branch(self._event(log))
+                    yield _Branch(self._event(log, called_address(call)))
             if at < len(calls):
                 yield _Branch(self.call(calls[at]), calls[at])
+        if line := self._source_lines.get(id(call)):
+            yield _Branch(f"at {printable(line)}")
 
     def call(self, call: Mapping[str, Any]) -> str:
         """Format one call on a line: gas, function, value and result."""
@@ -253,7 +268,7 @@ class _Printer:
             at = address_of(call["to"])
             what, result = (
                 self._function(call, at, data),
-                self._answer(at, data, output),
+                self._answer(_implementation(call), data, output),
             )
         line = f"{gas} {what}{KINDS.get(call['type'], '')}{value}"
         if call.get("error"):
@@ -263,7 +278,7 @@ class _Printer:
     def failure(self, call: Mapping[str, Any]) -> str:
         """Format the reason why a call failed."""
         output = _bytes(call.get("output"))
-        at = address_of(call["to"]) if call.get("to") else None
+        at = called_address(origin(call))
         reason = revert_reason(output) or self._first(at, "error", output)
         text = printable(str(call["error"]))
         if reason or output:
@@ -301,7 +316,7 @@ class _Printer:
         number = int.from_bytes(at, "big")
         if 0 < number < len(PRECOMPILES):
             return f"{PRECOMPILES[number]}({shown(data)})"
-        function = self._first(at, "call", data) or _undecoded(data)
+        function = self._first(_implementation(call), "call", data) or _undecoded(data)
         name = self._contracts.name(at)
         return self._paint("call", f"{name}.{function}" if function else name)
 
@@ -311,13 +326,21 @@ class _Printer:
             return shown(output) if output else ""
         return found
 
-    def _event(self, log: Mapping[str, Any]) -> str:
+    def _event(self, log: Mapping[str, Any], code_at: Address) -> str:
         topics = [_bytes(topic) for topic in log["topics"]]
         data = _bytes(log.get("data"))
-        found = self._first(address_of(log["address"]), "event", topics, data)
+        found = self._first(code_at, "event", topics, data)
         if found is None:
             found = f"({', '.join(map(shown, [*topics, data]))})"
         return self._paint("event", f"emit {found}")
+
+
+def _implementation(call: Mapping[str, Any]) -> Address:
+    """Return the address of the code that handles a call, behind any proxies."""
+    for inner in call.get("calls") or ():
+        if inner["type"] == "DELEGATECALL" and inner.get("input") == call.get("input"):
+            return _implementation(inner)
+    return called_address(call)
 
 
 def amount(wei: int) -> str:

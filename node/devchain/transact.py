@@ -6,19 +6,26 @@ equivalent eth_call. Without a `gas` field, the transaction gets ample gas inste
 estimated minimum. With the minimum, an inner call could run out of gas unnoticed, if
 the contract catches that failure.
 
-Any address can be the sender, and its balance is never topped up. Instead, the
+Any address can be the sender, and its balance is never topped up for good. The
 transaction pays no fee if the chain lacks the sender's key or the sender cannot afford
 the fee. It also pays no fee if paying would change its outcome. That can happen because
 the EVM deducts the cost of the whole gas limit from the sender's balance before
 execution.
+
+A transaction that pays no fee is mined at a base fee of zero. If that would change its
+outcome, it is sponsored instead: it runs at the normal fees, and the chain supplies the
+ether for them. Sponsoring needs automine.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from chandlery.node.devchain.chain import MiningChain
+from chandlery.node.chain.block import decode_receipt, gas_used_each
+from chandlery.node.chain.transaction import Transaction
+from chandlery.node.devchain.chain import Answer, MiningChain
+from chandlery.node.devchain.fees import PricedView, at_gas_price, gas_price_of
 from chandlery.node.devchain.wallet import WalletMethods
 from chandlery.node.execution.executor import (
     TOUCH_TRACER,
@@ -32,14 +39,17 @@ from chandlery.node.execution.executor import (
     TxError,
 )
 from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.primitives.types import Address
 from chandlery.node.rpc.call_arguments import parse_call, raise_on_failure
 from chandlery.node.rpc.dispatch import Methods
-from chandlery.node.rpc.errors import refused
+from chandlery.node.rpc.errors import refused, server_error
 from chandlery.node.rpc.formats import hex_data
-from chandlery.node.rpc.params import Params
+from chandlery.node.rpc.params import LATEST, MAX_UINT256, Params
 from chandlery.node.rpc.signing import fill
 
 TRANSACT = "chandlery_transact"
+SENDER, CHAIN, NOBODY = "sender", "chain", "nobody"
+"""The possible payers of a transaction's fee."""
 SPARE_GAS = 50_000
 """Gas added to a transaction's estimate when automine is off. Other transactions in the
 same block may change the state and make this one more expensive.
@@ -58,6 +68,8 @@ class AnySenderMethods:
     ) -> None:
         self._chain, self._wallet, self._gas_cap = chain, wallet, gas_cap
         self._with_keys = {key.address for key in keys}
+        self.sponsored: set[str] = set()
+        """The hashes of the transactions whose fee the chain has paid."""
 
     def table(self) -> Methods:
         """Return the handlers by method name."""
@@ -70,39 +82,88 @@ class AnySenderMethods:
         its error is returned and nothing is sent.
         """
         chain, request = self._chain, dict(Params(raw, 1).object(0))
-        call = parse_call(request, self._gas_cap)
-        has_key = call.sender in self._with_keys
-        if not has_key:
+        call, has_gas = parse_call(request, self._gas_cap), "gas" in _given(request)
+        if call.sender not in self._with_keys:
             chain.impersonated |= {call.sender}
         async with self._wallet.sender_locks.of(call.sender):
             env, view = await chain.state_to_come(call.sender)
-            expected = None
-            if request.get("gas") is None:
-                call, expected = await chain.blocking(
-                    partial(self._with_gas, call, env, view)
-                )
-                request["gas"] = hex(call.gas)
-            _, tx = await fill(chain, request, self._gas_cap)
-            balance = await chain.read(lambda: view.balance(call.sender))
-            left = balance - tx.gas_limit * tx.max_fee
-            pays = has_key and left >= tx.value
-            if pays and expected is not None:
-                prepaid = {call.sender: AccountOverride(balance=left)}
-                run = partial(_outcome, view, call, env, prepaid)
-                pays = await chain.blocking(run) == expected
-            if pays:
-                [answer] = await chain.submit_any(
-                    [self._wallet.encode(tx, call.sender)]
-                )
+            filled = {"gas": hex(call.gas), **_given(request)}
+            _, tx = await fill(chain, filled, self._gas_cap)
+            tx, payer = await chain.blocking(
+                partial(self._plan, call, tx, env, view, has_gas)
+            )
+            if request.get("nonce") is None:  # It may have changed in the meantime.
+                nonce = await chain.read(lambda: chain.next_nonce(call.sender))
+                tx = replace(tx, nonce=nonce)
+            if payer == SENDER:
+                answer = await self._submit(tx, call.sender)
+            elif payer == CHAIN:
+                answer = await self._sponsor(tx, call.sender, gas_price_of(tx, env))
             else:
                 free = replace(tx, max_fee=0, priority_fee=0)
                 answer = await chain.submit_free(self._wallet.encode(free, call.sender))
         if isinstance(answer, TxError):
             raise refused(answer)
+        (self.sponsored.add if payer == CHAIN else self.sponsored.discard)(
+            hex_data(answer)
+        )
         return hex_data(answer)
 
+    def _plan(
+        self, call: Call, tx: Transaction, env: BlockEnv, view: StateView, has_gas: bool
+    ) -> tuple[Transaction, str]:
+        """Return the transaction with its gas limit, and who pays its fee.
+
+        This method does blocking work. Raises RpcError if a transaction without a gas
+        limit of its own would fail.
+        """
+        price, call = gas_price_of(tx, env), replace(call, gas_price=0)
+        expected = None
+        if not has_gas:
+            call, expected = self._with_gas(call, env, view, price)
+            tx = replace(tx, gas_limit=call.gas)
+        can_pay = view.balance(call.sender) >= tx.gas_limit * tx.max_fee + tx.value
+        if can_pay and call.sender in self._with_keys:
+            paying = replace(call, gas_price=price)
+            if expected is None or _outcome(view, paying, env, {}) == expected:
+                return tx, SENDER
+        free = _outcome(view, call, env, {})
+        if self._chain.automine and not len(self._chain.pool):
+            expected = expected or _priced_outcome(view, call, env, price)
+            return tx, NOBODY if free == expected else CHAIN
+        if free.error and not has_gas:
+            raise server_error(
+                "the transaction fails at a base fee of zero, and its sender pays no "
+                "fee: send it from a funded account, or turn automine on"
+            )
+        return tx, NOBODY
+
+    async def _submit(self, tx: Transaction, sender: Address) -> Answer:
+        [answer] = await self._chain.submit_any([self._wallet.encode(tx, sender)])
+        return answer
+
+    async def _sponsor(self, tx: Transaction, sender: Address, price: int) -> Answer:
+        """Give the sender the cost of the gas limit, and take back what is left."""
+        tx = replace(tx, max_fee=price, priority_fee=min(tx.priority_fee, price))
+        await self._add_balance(sender, tx.gas_limit * price)
+        used = 0
+        try:
+            answer = await self._submit(tx, sender)
+            place = None if isinstance(answer, TxError) else self._chain.locate(answer)
+            if place and (sealed := self._chain.made(place[0])):
+                receipts = [decode_receipt(raw) for raw in sealed.receipts]
+                used = list(gas_used_each(receipts))[place[1]]
+            return answer
+        finally:
+            await self._add_balance(sender, (used - tx.gas_limit) * price)
+
+    async def _add_balance(self, account: Address, wei: int) -> None:
+        held = await self._chain.read_state(LATEST, lambda view: view.balance(account))
+        balance = min(max(0, held + wei), MAX_UINT256)
+        await self._chain.edit({account: AccountOverride(balance=balance)})
+
     def _with_gas(
-        self, call: Call, env: BlockEnv, view: StateView
+        self, call: Call, env: BlockEnv, view: StateView, price: int
     ) -> tuple[Call, CallResult]:
         """Choose a gas limit for `call`. Return the updated call and its outcome.
 
@@ -112,16 +173,28 @@ class AnySenderMethods:
         RpcError if the call fails.
         """
         call = replace(call, gas=min(call.gas, view.scratch(env).max_gas))
-        ample = _outcome(view, call, env, {})
+        ample = _priced_outcome(view, call, env, price)
         # Rerun the call without a tracer to get the standard error message.
         if ample.error:
-            raise_on_failure(view.call(call, env, {}))
+            raise_on_failure(PricedView(view, price).call(call, env, {}))
         gas = max(ample.gas_spent, ample.gas_used) * 3 // 2 + SPARE_GAS
         while gas < call.gas and not self._chain.automine:
-            if _outcome(view, replace(call, gas=gas), env, {}) == ample:
+            if _priced_outcome(view, replace(call, gas=gas), env, price) == ample:
                 return replace(call, gas=gas), ample
             gas *= 2
         return call, ample
+
+
+def _given(request: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in request.items() if value is not None}
+
+
+def _priced_outcome(
+    view: StateView, call: Call, env: BlockEnv, price: int
+) -> CallResult:
+    """Return a call's outcome at a gas price that the sender does not have to pay."""
+    call, overrides = at_gas_price(view, call, {}, price)
+    return _outcome(view, call, env, overrides)
 
 
 def _outcome(

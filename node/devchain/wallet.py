@@ -18,6 +18,7 @@ from chandlery.node.chain.transaction import (
 )
 from chandlery.node.devchain.blobs import Sidecar
 from chandlery.node.devchain.chain import MiningChain
+from chandlery.node.devchain.fees import fill_with_fees
 from chandlery.node.execution.dev import MARK_S
 from chandlery.node.execution.executor import TxError
 from chandlery.node.primitives.keccak import keccak256
@@ -28,7 +29,7 @@ from chandlery.node.rpc.dispatch import Methods
 from chandlery.node.rpc.errors import RpcError, invalid_params, refused
 from chandlery.node.rpc.formats import WAITING, hex_data, transaction_json
 from chandlery.node.rpc.params import Params, parse_address
-from chandlery.node.rpc.signing import SenderLocks, encode_signed, fill, signing_payload
+from chandlery.node.rpc.signing import SenderLocks, encode_signed, signing_payload
 
 MAX_TEXT_CHARACTERS = 1_000_000
 MAX_VALUES = 100_000
@@ -282,7 +283,8 @@ class WalletMethods:
         key = self._key(sender)
         sidecar = await self._sidecar_of(request)
         async with self.sender_locks.of(sender):
-            _, tx = await fill(self._chain, _naming(request, sidecar), self._gas_cap)
+            request = _naming(request, sidecar)
+            tx = await fill_with_fees(self._chain, request, self._gas_cap)
         signed = _signed(tx, key)
         shown = transaction_json(decode_transaction(signed), sender, WAITING, None)
         if sidecar is not None:
@@ -313,7 +315,7 @@ class WalletMethods:
         sender: Address,
         encode: Encode,
     ) -> Hash32 | TxError:
-        _, tx = await fill(self._chain, request, self._gas_cap)
+        tx = await fill_with_fees(self._chain, request, self._gas_cap)
         [answer] = await self._chain.submit_any([encode(tx, sender)])
         return answer
 

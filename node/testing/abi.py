@@ -9,14 +9,13 @@ comparisons.
 import re
 from collections import namedtuple
 from collections.abc import Mapping, Sequence
-from decimal import Decimal
-from fractions import Fraction
 from functools import cache
 from operator import itemgetter
-from typing import Any, Self, TypeAlias
+from typing import Any, Self, TypeAlias, TypeGuard
 
 from chandlery.node.devchain.sources.interfaces import Value
 from chandlery.node.primitives import keccak, types
+from chandlery.node.testing.comparable import Bytes, Integer, parse_amount
 
 ADDRESS = re.compile(r"(?:0[xX])?([0-9a-fA-F]{40})")
 HEX = re.compile(r"0[xX]((?:[0-9a-fA-F]{2})*)")
@@ -25,7 +24,6 @@ AS_BYTES = {"string": "bytes", "function": "bytes24"}
 """Maps an ABI type to the bytes type with which it is encoded and decoded. Strings are
 handled as bytes because a Solidity string need not be valid UTF-8.
 """
-UNITS = {"wei": 0, "gwei": 9, "ether": 18}
 MAX_SHOWN_CHARACTERS = 100
 
 Account: TypeAlias = Any
@@ -41,14 +39,14 @@ class ArgumentError(TypeError, ValueError):
 class HasAddress:
     """A mixin that makes an object compare equal to its Ethereum address.
 
-    The other operand may be a hex string in any letter case, 20 bytes, or an object
-    with an `address` attribute. The object's hash is that of its checksummed address.
+    The other operand may be a hex string in any letter case, 20 bytes, an int, or an
+    object with an `address` attribute. The hash is that of the checksummed address.
     """
 
     __slots__ = ()
 
     def __eq__(self, other: object) -> bool:
-        digits = _digits_of(other)
+        digits = f"{other:040x}" if _is_integer(other) else _digits_of(other)
         return NotImplemented if digits is None else digits == _digits_of(self)
 
     def __ne__(self, other: object) -> bool:
@@ -100,19 +98,10 @@ def wei_of(amount: Amount) -> int:
     The units are wei, gwei and ether. Raises ArgumentError for any other value, and for
     an amount that is negative or not a whole number of wei.
     """
-    try:
-        if isinstance(amount, str):
-            number, _, unit = amount.replace("_", "").strip().partition(" ")
-            wei = Fraction(Decimal(number)) * 10 ** UNITS[unit.strip()]
-        elif _is_integer(amount):
-            wei = Fraction(amount)
-        else:
-            raise ValueError
-    except (ArithmeticError, LookupError, ValueError):
+    wei = parse_amount(amount) if isinstance(amount, str) else amount
+    if wei is None or not (isinstance(amount, str) or _is_integer(amount)):
         expected = "an int in wei, or text such as '1.5 ether'"
-        raise ArgumentError(
-            f"{shown(amount)} is not an amount: use {expected}"
-        ) from None
+        raise ArgumentError(f"{shown(amount)} is not an amount: use {expected}")
     if wei < 0:
         raise ArgumentError(f"{shown(amount)} is negative")
     if wei.denominator != 1:
@@ -225,6 +214,39 @@ def encode(parameters: Sequence[Value], values: Sequence[Any]) -> bytes:
     return encode(_codec_types(parameters), checked)
 
 
+def has_amount_text(parameter: Value, value: Any) -> bool:
+    """Return whether a valid argument gives any integer as text, like "1 ether"."""
+    if parameter.kind.endswith("]"):
+        return any(has_amount_text(_item_of(parameter)[0], each) for each in value)
+    if parameter.parts:
+        fields = _fields(keys_of(parameter.parts), value)
+        return any(map(has_amount_text, parameter.parts, fields))
+    return "int" in parameter.kind and isinstance(value, str)
+
+
+def topic_of(parameter: Value, value: Any) -> bytes:
+    """Return the hash that a log stores for an indexed string, bytes, array or struct.
+
+    Raises ArgumentError. Source: "Encoding of Indexed Event Parameters" in the Solidity
+    documentation.
+    """
+    checked = _checked(parameter, value, parameter.name)
+    is_raw = parameter.kind in ("string", "bytes")
+    return keccak.keccak256(checked if is_raw else _in_place(parameter, checked))
+
+
+def _in_place(parameter: Value, checked: Any) -> bytes:
+    from eth_abi.abi import encode
+
+    if parameter.kind.endswith("]"):
+        return b"".join(_in_place(_item_of(parameter)[0], each) for each in checked)
+    if parameter.parts:
+        return b"".join(map(_in_place, parameter.parts, checked))
+    if parameter.kind in ("string", "bytes"):
+        return bytes(checked) + bytes(-len(checked) % 32)
+    return encode(_codec_types([parameter]), [checked])
+
+
 def decode(parameters: Sequence[Value], data: bytes) -> Struct:
     """Decode ABI data into a Struct. Raises ValueError if the data does not match."""
     from eth_abi.abi import decode
@@ -261,7 +283,11 @@ def _native(parameter: Value, value: Any) -> Any:
         return struct_of(keys_of(parameter.parts), values)
     if parameter.kind == "string":
         return value.decode(errors="surrogateescape")
-    return address_of(value) if parameter.kind == "address" else value
+    if isinstance(value, bytes):
+        return Bytes(value)
+    if parameter.kind == "address":
+        return address_of(value)
+    return Integer(value) if _is_integer(value) else value
 
 
 def _checked(parameter: Value, value: Any, path: str) -> Any:
@@ -344,13 +370,17 @@ def _checked_bytes(value: Any, size: int) -> bytes:
 
 
 def _checked_integer(value: Any, bits: int, is_signed: bool) -> int:
+    if isinstance(value, str) and (wei := parse_amount(value)) is not None:
+        if wei.denominator != 1:
+            raise ValueError("it is not a whole number of wei")
+        value = int(wei)
     if not _is_integer(value):
-        raise ValueError("expected an int")
+        raise ValueError("expected an int, or an amount such as '1.5 ether'")
     least, end = (-(2 ** (bits - 1)), 2 ** (bits - 1)) if is_signed else (0, 2**bits)
     if not least <= value < end:
         raise ValueError("it is out of range")
     return int(value)
 
 
-def _is_integer(value: object) -> bool:
+def _is_integer(value: object) -> TypeGuard[int]:
     return isinstance(value, int) and not isinstance(value, bool)

@@ -3,16 +3,22 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from chandlery.common.documents import did_you_mean
+from chandlery.common.documents import MAX_DEPTH, did_you_mean
 from chandlery.node.devchain.sources.interfaces import Abi, AbiEntry, shown
 from chandlery.node.testing import abi
 from chandlery.node.testing.abi import ArgumentError
+from chandlery.node.testing.comparable import parse_amount
 from chandlery.node.testing.reverts import chain_error
 
 OPTIONS = ("sender", "value", "gas")
 """The keyword arguments that set fields of the transaction. If the contract function
 has a parameter of the same name, the keyword fills that parameter instead.
 """
+AMOUNT_FIELDS = frozenset(
+    {"value", "balance", "gasPrice", "maxFeePerGas", "maxPriorityFeePerGas"}
+)
+CHEAT_PREFIXES = ("anvil_", "hardhat_", "evm_")
+MAX_JSON_INTEGER = 2**53
 READS = ("view", "pure")
 
 
@@ -24,6 +30,8 @@ class Bound(NamedTuple):
     item: Mapping[str, Any]
     arguments: bytes
     options: dict[str, Any]
+    has_amount_text: bool = False
+    """Whether an integer was given as text, such as "1 ether"."""
 
 
 def is_view(item: Mapping[str, Any]) -> bool:
@@ -46,6 +54,8 @@ def bind(
             problems.append(f"{title}{_parameter_list(item)}: {error}")
     if not fitting:
         raise ArgumentError("\n".join(problems))
+    # Text goes to an overload with a string parameter before it counts as an amount.
+    fitting = [bound for bound in fitting if not bound.has_amount_text] or fitting
     # Prefer the overload that treats the most keywords as transaction options. For
     # example, a contract may have both deposit() and deposit(uint256 value). Then
     # `deposit(value=1)` calls deposit() and sends 1 wei.
@@ -90,7 +100,8 @@ def _bound(
             "parameter by position, and the ether as value="
         )
     values = [*arguments, *(named[key] for key in unfilled)]
-    return Bound(item, abi.encode(inputs, values), options)
+    encoded = abi.encode(inputs, values)
+    return Bound(item, encoded, options, any(map(abi.has_amount_text, inputs, values)))
 
 
 def request_of(options: Mapping[str, Any], default_sender: str) -> dict[str, str]:
@@ -101,10 +112,49 @@ def request_of(options: Mapping[str, Any], default_sender: str) -> dict[str, str
         "value": hex(abi.wei_of(options.get("value", 0))),
     }
     if gas is not None:
-        if type(gas) is not int or gas < 0:
+        if not isinstance(gas, int) or isinstance(gas, bool) or gas < 0:
             raise ArgumentError(f"gas={abi.shown(gas)} is not a number of gas units")
         request["gas"] = hex(gas)
     return request
+
+
+def as_json(method: str, params: Sequence[Any]) -> list[Any]:
+    """Convert the accounts, contracts, bytes and amounts in JSON-RPC parameters.
+
+    An amount such as "1 ether" is converted in a cheat method's parameters and in the
+    fields of a transaction. Raises ArgumentError for an invalid amount.
+    """
+    is_cheat = method.startswith(CHEAT_PREFIXES)
+    return [_as_json(each, is_cheat, MAX_DEPTH) for each in params]
+
+
+def _as_json(value: Any, is_amount: bool, depth: int) -> Any:
+    if isinstance(value, str):
+        is_amount = is_amount and parse_amount(value) is not None
+        return hex(abi.wei_of(value)) if is_amount else value
+    if isinstance(value, int):
+        return hex(value) if is_amount and value > MAX_JSON_INTEGER else value
+    if isinstance(value, bytes):
+        return f"0x{bytes(value).hex()}"
+    if isinstance(value, dict) and depth:
+        return {
+            _as_json(key, False, 0): _as_json(each, key in AMOUNT_FIELDS, depth - 1)
+            for key, each in value.items()
+        }
+    if isinstance(value, list | tuple) and depth:
+        return [_as_json(each, False, depth - 1) for each in value]
+    address = getattr(value, "address", None)
+    return str(address) if isinstance(address, str) else value
+
+
+def transaction_of(request: Mapping[str, Any], default_sender: str) -> dict[str, Any]:
+    """Return a transaction object with a sender, and with hex strings for numbers."""
+    given = {name: value for name, value in request.items() if value is not None}
+    [fields] = as_json("", [{"from": default_sender, **given}])
+    return {
+        name: hex(value) if isinstance(value, int) else value
+        for name, value in fields.items()
+    }
 
 
 def returned(outputs: Abi, data: str) -> Any:

@@ -2,6 +2,7 @@
 
 import json
 import sys
+import textwrap
 import traceback
 import warnings
 from collections import deque
@@ -15,6 +16,7 @@ import orjson
 
 from chandlery.node.chain.block import decode_receipt
 from chandlery.node.devchain.blocks import Step
+from chandlery.node.devchain.clock import AUTO
 from chandlery.node.devchain.history import (
     Checkpoints,
     Made,
@@ -28,6 +30,7 @@ from chandlery.node.devchain.transact import TRANSACT
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.testing.abi import Account, Amount, address_of, wei_of
 from chandlery.node.testing.background import Background
+from chandlery.node.testing.calls import as_json
 from chandlery.node.testing.contracts import Deploying
 from chandlery.node.testing.isolated import Isolated, SavedState
 from chandlery.node.testing.lazy_imports import (
@@ -56,6 +59,8 @@ ACCEPTED: dict[object, tuple[type, ...]] = {
     float: (float, int, type(None)),
 }
 """Maps a DevSettings field's type annotation to the Python types accepted for it."""
+AMOUNTS = ("balance", "base_fee", "gas_price")
+"""The settings that take an amount such as "1 gwei"."""
 FORK = "fork_"
 OPEN: list["InProcessChain"] = []
 """All open dev chains in this process. The pytest plugin restores their state after
@@ -99,12 +104,13 @@ class InProcessChain(Deploying):
         self._rest: SavedState | None = None
         self._began_at = 0
         self._printed: deque[str] = deque()
-        self._refused: deque[str] = deque(maxlen=MAX_EXPLAINED)
+        self._refused: deque[tuple[str, Explained]] = deque(maxlen=MAX_EXPLAINED)
         self._node.report.on_explained.subscribe(self._note)
         self._url: str | None = None
         self._client: InProcessWeb3 | None = None
         self._hints: deque[str] = deque()
         self._node.report.logs_hints = False
+        self._node.calls.prices_calls = True
         self._is_in_example = False
         super().__init__(settings.sources)
         OPEN.append(self)
@@ -121,14 +127,15 @@ class InProcessChain(Deploying):
     def request(self, method: str, *params: Any) -> Any:
         """Call a JSON-RPC method, such as "evm_mine", and return its JSON result.
 
-        Accounts and contracts in `params` are sent as their addresses. Raises Reverted
-        if a contract fails, DevChainError for any other error response, and TypeError
-        if a parameter cannot be encoded as JSON.
+        `params` may contain accounts, contracts, bytes and amounts such as "1 ether".
+        Raises Reverted if a contract fails, DevChainError for any other error response,
+        and TypeError if a parameter cannot be encoded as JSON.
         """
-        request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
+        given = as_json(method, params)
+        request = {"jsonrpc": "2.0", "id": 1, "method": method, "params": given}
         # Use orjson, because it raises an error for input that would crash the process
         # in the standard json module.
-        body = orjson.dumps(request, _as_json, orjson.OPT_NON_STR_KEYS)
+        body = orjson.dumps(request, option=orjson.OPT_NON_STR_KEYS)
         heard: list[Explained] = []
         answer = json.loads(self._answer(body, heard))
         if "error" not in answer:
@@ -150,6 +157,9 @@ class InProcessChain(Deploying):
 
             self._client = InProcessWeb3(self._answer, self._addresses[0])
         return self._client
+
+    def client(self) -> "InProcessWeb3":
+        return self.w3
 
     def async_w3(self) -> "AsyncWeb3[Any]":
         """Return a new AsyncWeb3 client that sends from the first account."""
@@ -223,14 +233,14 @@ class InProcessChain(Deploying):
         """Describe the transactions that failed since the start of the current test or
         `with chain.isolated()` block.
 
-        Source lines are included where known. Return "" if no transaction failed.
+        Source lines are included where known, and the last failure has its call tree.
+        Return "" if no transaction failed.
         """
-        mined = self._background.run(self._failed_in_blocks())
-        return "\n".join([*self._refused, *mined])
-
-    def balance(self, account: Account) -> int:
-        """Return the balance of an address, account or contract, in wei."""
-        return int(self.request("eth_getBalance", address_of(account), "latest"), 16)
+        found = [*self._refused, *self._background.run(self._failed_in_blocks())]
+        lines = [_shown(*each) for each in found]
+        if found and (failed := found[-1][1].failed):
+            lines.append(textwrap.indent(self._known.call_tree(failed)(), "    "))
+        return "\n".join(lines)
 
     def set_balance(self, account: Account, wei: Amount) -> None:
         """Set the balance of any address, in wei or as a string such as "1.5 ether".
@@ -246,7 +256,9 @@ class InProcessChain(Deploying):
     def increase_time(self, seconds: int) -> None:
         """Advance the clock by `seconds` without mining a block.
 
-        Contracts' view functions and the next block see the new time.
+        Contracts' view functions and the next block see the new time. Unless the
+        setting `clock` is "wall", the seconds count from the latest block, and the wall
+        clock no longer affects the time.
         """
         self.request("evm_increaseTime", seconds)
 
@@ -354,7 +366,7 @@ class InProcessChain(Deploying):
         else:
             self._hints += explained.hints
         if explained.failure and source in EXPLAINED:
-            self._refused.append(_shown(source, explained))
+            self._refused.append((source, explained))
 
     def _print(self) -> None:
         """Print the contracts' queued console output, and issue queued warnings.
@@ -394,6 +406,12 @@ class InProcessChain(Deploying):
     def default_sender(self) -> str:
         return f"0x{self._node.keys[0].address.hex()}"
 
+    def first_own_block(self) -> int:
+        return self._node.chain.sealed.first + 1
+
+    def is_sponsored(self, transaction: str) -> bool:
+        return transaction in self._node.any_sender.sponsored
+
     def view_overrides(self) -> dict[str, str]:
         chain = self._node.chain
         if not chain.clock.state.is_moved:
@@ -408,7 +426,7 @@ class InProcessChain(Deploying):
         explained = await self._node.report.explainer.explain(sealed.block)
         return explained[place[1]] if explained else None
 
-    async def _failed_in_blocks(self) -> list[str]:
+    async def _failed_in_blocks(self) -> list[tuple[str, Explained]]:
         found = []
         made = self._node.chain.sealed.above(self._began_at)
         failed = [sealed for sealed in made if any(map(has_failed, sealed.receipts))]
@@ -418,7 +436,7 @@ class InProcessChain(Deploying):
                 sealed.hashes, all_explained, strict=False
             ):
                 if explained.failure:
-                    found.append(_shown(f"0x{transaction.hex()}", explained))
+                    found.append((f"0x{transaction.hex()}", explained))
         return found
 
     def _isolate_example(self) -> None:
@@ -465,13 +483,6 @@ def _shown(source: str, explained: Explained) -> str:
     return "\n    ".join((f"{source}: {explained.failure}", *details))
 
 
-def _as_json(value: object) -> str:
-    """Serialize an account or contract in a request as its address."""
-    if not isinstance(address := getattr(value, "address", None), str):
-        raise TypeError
-    return address
-
-
 def with_fork(settings: dict[str, Any]) -> dict[str, Any]:
     """Return the settings with all `fork_*` entries combined into one `fork` entry."""
     named = {
@@ -497,8 +508,8 @@ def dev_settings(named: dict[str, Any]) -> DevSettings:
     if unknown:
         known = ", ".join(sorted(SETTINGS))
         raise TypeError(f"unknown settings {unknown} of a dev chain; known: {known}")
-    if "balance" in settings:
-        settings = {**settings, "balance": wei_of(settings["balance"])}
+    amounts = {at: wei_of(settings[at]) for at in AMOUNTS if settings.get(at)}
+    settings = {"clock": AUTO, **settings, **amounts}
     _check_types(settings)
     chosen = DevSettings(**settings)
     return replace(chosen, rpc=replace(chosen.rpc, port=0))

@@ -15,8 +15,8 @@ import re
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import cached_property
+from contextlib import contextmanager, suppress
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -30,11 +30,13 @@ from chandlery.node.devchain.sources.interfaces import (
 from chandlery.node.devchain.sources.interfaces import Abi as Entries
 from chandlery.node.devchain.sources.project import Project, Sources, project_root
 from chandlery.node.devchain.sources.source_map import Compiled, SourcesError
+from chandlery.node.devchain.sources.vyper import interface_only
 from chandlery.node.devchain.transact import TRANSACT
+from chandlery.node.execution.calls import ERROR, PANIC
+from chandlery.node.primitives import types
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.testing.abi import (
     ADDRESS,
-    UNITS,
     Account,
     Address,
     Amount,
@@ -51,6 +53,17 @@ from chandlery.node.testing.calls import (
     is_view,
     request_of,
     returned,
+    transaction_of,
+)
+from chandlery.node.testing.comparable import UNITS, Bytes, HexString, Integer
+from chandlery.node.testing.emitters import (
+    KnownContracts,
+    LogEmitters,
+    error_decoder,
+    failing_line_of,
+    is_custom_error,
+    is_interface,
+    raising_address,
 )
 from chandlery.node.testing.events import Events, Log
 from chandlery.node.testing.reverts import (
@@ -129,13 +142,15 @@ class Contract(HasAddress):
         # Use double underscores, so that these attributes cannot hide a contract
         # function such as `_name`.
         self.__chain, self.__name, self.__first = chain, made.name, first
+        self.__made = made
+        self.__found: dict[str, Function] = {}
         self.address = address_of(address)
         self.abi = made.abi
 
     @cached_property
     def w3(self) -> "Web3Contract":
         """The web3.py contract object for the same address and ABI."""
-        return self.__chain.w3.eth.contract(address=self.address, abi=self.abi)  # type: ignore[call-overload,no-any-return]
+        return self.__chain.client().eth.contract(address=self.address, abi=self.abi)  # type: ignore[call-overload,no-any-return]
 
     @cached_property
     def events(self) -> Events:
@@ -143,7 +158,8 @@ class Contract(HasAddress):
 
         Each lookup queries the chain and returns a list of Event, oldest first.
         """
-        return Events(self.abi, self.__logs)
+        emitters = partial(self.__chain.emitters, self.address, self.__made, "latest")
+        return Events(self.abi, self.__logs, emitters)
 
     def __logs(self, topics: Sequence[str] | None) -> Sequence[Log]:
         self.__chain.require_code(self, "latest")
@@ -158,7 +174,11 @@ class Contract(HasAddress):
     def __getitem__(self, name: str) -> "Function":
         if not isinstance(name, str):
             raise TypeError(f"a function of {self.__name} is selected by its name")
-        name = name.replace(" ", "")
+        if name not in self.__found:
+            self.__found[name] = self.__function(name.replace(" ", ""))
+        return self.__found[name]
+
+    def __function(self, name: str) -> "Function":
         functions = self.__functions()
         named = [item for item in functions if item["name"] == name.partition("(")[0]]
         overloads = [
@@ -167,7 +187,8 @@ class Contract(HasAddress):
             if name in (item["name"], AbiEntry.of(item).signature)
         ]
         if overloads:
-            return Function(self.__chain, self, f"{self.__name}.{name}", overloads)
+            title = f"{self.__name}.{name}"
+            return Function(self.__chain, self, title, overloads, self.__made)
         known = {AbiEntry.of(item).signature for item in named}
         hint = did_you_mean(name, known or {item["name"] for item in functions})
         raise AttributeError(f"{self.__name} has no function {name}; {hint}")
@@ -207,8 +228,14 @@ class Function:
     """
 
     def __init__(
-        self, chain: "Deploying", contract: Contract, title: str, overloads: Entries
+        self,
+        chain: "Deploying",
+        contract: Contract,
+        title: str,
+        overloads: Entries,
+        made: Compiled | None = None,
     ) -> None:
+        self._made = made or _interface(contract.abi)
         self._chain, self._contract = chain, contract
         self._title, self._overloads = title.partition("(")[0], overloads
 
@@ -233,6 +260,14 @@ class Function:
         """Send a transaction, even for a view function, and return its Receipt."""
         return self._transact(bind(self._title, self._overloads, arguments, named))
 
+    def calldata(self, /, *arguments: Any, **named: Any) -> bytes:
+        """Return the encoded call, such as the initializer's data for a proxy."""
+        bound = bind(self._title, self._overloads, arguments, named)
+        if bound.options:
+            options = ", ".join(bound.options)
+            raise ArgumentError(f"{self._title}: calldata does not include {options}")
+        return Bytes(_calldata(bound))
+
     def __repr__(self) -> str:
         return f"<function {self._title}>"
 
@@ -256,8 +291,7 @@ class Function:
             raise TypeError(f"{self._title} is a function: call it, as {self._title}()")
 
     def _request(self, bound: Bound) -> dict[str, str]:
-        signature = AbiEntry.of(bound.item).signature
-        data = keccak256(signature.encode())[:SELECTOR_BYTES] + bound.arguments
+        data = _calldata(bound)
         request = request_of(bound.options, self._chain.default_sender)
         return request | {"to": self._contract.address, "data": f"0x{data.hex()}"}
 
@@ -270,9 +304,8 @@ class Function:
         """
         chain, request = self._chain, self._request(bound)
         block = "latest" if is_view(bound.item) else "pending"
-        overrides = chain.view_overrides() if is_view(bound.item) else {}
         with self._own_errors():
-            output = chain.request("eth_call", request, block, None, overrides)
+            output = chain.run_call(request, is_view(bound.item))
         if output == "0x":
             chain.require_code(self._contract, block)
         return returned(bound.item.get("outputs") or (), output)
@@ -282,19 +315,35 @@ class Function:
         self._chain.require_code(self._contract, "pending")
         with self._own_errors():
             outputs = bound.item.get("outputs") or ()
-            return self._chain.transact(request, self._contract.abi, outputs)
+            return self._chain.transact_with(request, self._made, outputs)
 
     @contextmanager
     def _own_errors(self) -> Iterator[None]:
-        """Catch Reverted and decode its custom error with this contract's own ABI.
+        """Catch Reverted, and decode an error of this contract with its own ABI.
 
-        Another contract may declare the same error with different field names.
+        The ABI of the code that raised the error takes precedence, unless the user has
+        chosen an interface.
         """
         try:
             yield
         except Reverted as error:
-            error.decode_with(Interface(self._contract.abi))
+            is_own = error.emitter is None or error.emitter == self._contract
+            if is_own and (is_interface(self._made) or not error.is_decoded_by_emitter):
+                error.decode_with(Interface(self._contract.abi))
             raise
+
+
+def _calldata(bound: Bound) -> bytes:
+    signature = AbiEntry.of(bound.item).signature
+    return keccak256(signature.encode())[:SELECTOR_BYTES] + bound.arguments
+
+
+def _interface(abi: Entries) -> Compiled:
+    return interface_only("contract", tuple(abi))
+
+
+def _raw(address: str) -> types.Address:
+    return types.Address(bytes.fromhex(address[2:]))
 
 
 class Receipt:
@@ -305,11 +354,18 @@ class Receipt:
     """
 
     def __init__(
-        self, chain: "Deploying", digest: str, entries: Entries, outputs: Entries
+        self,
+        chain: "Deploying",
+        digest: str,
+        entries: Entries,
+        outputs: Entries,
+        made: Compiled | None = None,
     ) -> None:
-        self._chain, self._entries, self._outputs = chain, entries, outputs
+        self._chain, self._outputs = chain, outputs
+        self._made = made or _interface(entries)
         self._found: Mapping[str, Any] | None = None
-        self.hash = digest
+        self._is_sponsored = chain.is_sponsored(digest)
+        self.hash = HexString(digest)
 
     def __repr__(self) -> str:
         return f"<Receipt {self.hash}>"
@@ -346,16 +402,23 @@ class Receipt:
     @property
     def fee(self) -> int:
         """The fee that the sender paid for gas, in wei."""
-        return self.gas_used * int(self.raw["effectiveGasPrice"], 16)
+        price = 0 if self._is_sponsored else int(self.raw["effectiveGasPrice"], 16)
+        return Integer(self.gas_used * price)
 
     @property
     def events(self) -> Events:
         """The transaction's events by name, as in `receipt.events.Transfer[0]`.
 
-        Events that other known contracts emitted are included.
+        The events of all contracts are included, each decoded by its emitter's ABI.
         """
-        others = (item for made in self._chain.sources.contracts for item in made.abi)
-        return Events([*self._entries, *others], lambda _: self.raw["logs"])
+
+        def emitters() -> LogEmitters:
+            address = self.raw["to"] or self.raw["contractAddress"] or "0x"
+            block = {"blockHash": self.raw["blockHash"]}
+            return self._chain.emitters(address, self._made, block)
+
+        logs = lambda _: self.raw["logs"]  # noqa: E731
+        return Events(self._made.abi, logs, emitters, is_receipt=True)
 
     @cached_property
     def return_value(self) -> Any:
@@ -367,7 +430,7 @@ class Receipt:
 
 
 class Deploying(ABC):
-    """The contract methods of a dev chain: deploy, transact and expect reverts."""
+    """The contract methods that a dev chain and a network of validators share."""
 
     def __init__(self, sources: Sources) -> None:
         self.sources = sources
@@ -383,15 +446,15 @@ class Deploying(ABC):
         """Maps a library's creation code to a list of its deployments. Each deployment
         is a pair (address, runtime code).
         """
+        self._known = KnownContracts(sources, lambda: self.project)
 
     @abstractmethod
     def request(self, method: str, *params: Any) -> Any:
         """Call a JSON-RPC method and return its result."""
 
-    @property
     @abstractmethod
-    def w3(self) -> "Web3":
-        """A web3.py client for this chain."""
+    def client(self) -> "Web3":
+        """Return the web3.py client that a contract's `w3` attribute uses."""
 
     @property
     @abstractmethod
@@ -423,6 +486,29 @@ class Deploying(ABC):
         """
         return Project(project_root(Path.cwd()), self.sources)
 
+    def balance(self, account: Account) -> int:
+        """Return the balance of an address, account or contract, in wei."""
+        wei = self.request("eth_getBalance", address_of(account), "latest")
+        return Integer(wei, 16)
+
+    def code_at(self, account: Account) -> bytes:
+        """Return the code at an address, which is empty for an ordinary account."""
+        code = self.request("eth_getCode", address_of(account), "latest")
+        return Bytes.fromhex(code[2:])
+
+    def first_own_block(self) -> int:
+        """Return the number of the first block that is not on an upstream chain."""
+        return 0
+
+    def emitters(
+        self, address: str, made: Compiled, block: str | Mapping[str, str]
+    ) -> LogEmitters:
+        """Return the ABI lookup for the logs that involve the contract `made`."""
+        own = _raw(address), made
+        return LogEmitters(
+            self._known, self.request, own, block, self.first_own_block()
+        )
+
     # -- deployment
 
     def deploy(
@@ -447,7 +533,7 @@ class Deploying(ABC):
         bound = bind(made.name, constructors[:1] or [NO_CONSTRUCTOR], arguments, named)
         request = request_of(bound.options, self.default_sender)
         code = self._linked(made)
-        receipt = self._create(request, code + bound.arguments.hex(), made.abi)
+        receipt = self._create(request, code + bound.arguments.hex(), made)
         address = address_of(receipt.raw["contractAddress"])
         if made.runtime.startswith(LIBRARY_PREFIX):
             self._remember_library(code, address)
@@ -466,9 +552,8 @@ class Deploying(ABC):
         # PUSH1 11, RETURNDATASIZE, CODECOPY, RETURNDATASIZE, RETURN.
         loader = f"62{len(code) // 2:06x}80600b3d393df3"
         request = request_of({"sender": sender}, self.default_sender)
-        return address_of(
-            self._create(request, loader + code, ()).raw["contractAddress"]
-        )
+        receipt = self._create(request, loader + code, _interface(()))
+        return address_of(receipt.raw["contractAddress"])
 
     def contract(self, name: str | Path, address: Account) -> Contract:
         """Return a Contract for an existing `address`, such as one on a fork.
@@ -477,10 +562,19 @@ class Deploying(ABC):
         Raises SourcesError if it is not found, and ArgumentError for an invalid
         address.
         """
-        return Contract(self, address, self.project.find(str(name)))
+        made = self.project.find(str(name))
+        contract = Contract(self, address, made)
+        # An unreachable upstream node is reported when the contract is used.
+        with suppress(DevChainError):
+            code = bytes(self.code_at(contract))
+            self._known.add_wrapped(_raw(contract.address), code, made)
+        return contract
 
-    def _create(self, request: Mapping[str, str], code: str, abi: Entries) -> Receipt:
-        return self.transact({**request, "data": f"0x{code}"}, abi, ())
+    def _create(self, request: Mapping[str, str], code: str, made: Compiled) -> Receipt:
+        receipt = self.transact_with({**request, "data": f"0x{code}"}, made, ())
+        address = receipt.raw["contractAddress"]
+        self._known.add_deployed(_raw(address), bytes(self.code_at(address)), made)
+        return receipt
 
     def _linked(self, made: Compiled) -> str:
         """Return the creation code in hex, linked with its libraries' addresses."""
@@ -502,7 +596,7 @@ class Deploying(ABC):
         for address, runtime in self._libraries.get(code, ()):
             if self.request("eth_getCode", address, "latest") == runtime:
                 return address
-        receipt = self._create(request_of({}, self.default_sender), code, made.abi)
+        receipt = self._create(request_of({}, self.default_sender), code, made)
         address = address_of(receipt.raw["contractAddress"])
         self._remember_library(code, address)
         return address
@@ -515,20 +609,43 @@ class Deploying(ABC):
     # -- transactions
 
     def transact(
-        self, request: Mapping[str, str], abi: Entries = (), outputs: Entries = ()
+        self, request: Mapping[str, Any], abi: Entries = (), outputs: Entries = ()
     ) -> Receipt:
         """Send a JSON-RPC transaction object from any address; return its Receipt.
 
-        Without a `gas` field, it gets ample gas. `abi` and `outputs` decode the
-        receipt's events and return value. Raises Reverted if the contract fails, and
-        DevChainError if the chain rejects the transaction.
+        Its fields may be accounts, contracts, amounts and bytes. Without a `gas` field,
+        it gets ample gas. `abi` and `outputs` decode the receipt's events and return
+        value. Raises Reverted if the contract fails, and DevChainError if the chain
+        rejects the transaction.
         """
+        fields = transaction_of(request, self.default_sender)
+        return self.transact_with(fields, _interface(abi), outputs)
+
+    def transact_with(
+        self, request: Mapping[str, Any], made: Compiled, outputs: Entries
+    ) -> Receipt:
+        """Send a JSON-RPC transaction object to the contract `made`, as `transact`."""
         self.last_receipt = None
-        sent = self.request(TRANSACT, request)
-        receipt = self.last_receipt = Receipt(self, sent, abi, outputs)
+        sent = self.send(request)
+        receipt = self.last_receipt = Receipt(self, sent, made.abi, outputs, made)
         if receipt.is_mined and not receipt.status:
             raise self.failure_of(sent)
         return receipt
+
+    def send(self, request: Mapping[str, Any]) -> str:
+        """Send a JSON-RPC transaction object, and return the transaction's hash."""
+        return str(self.request(TRANSACT, request))
+
+    def is_sponsored(self, transaction: str) -> bool:
+        """Return whether the chain paid the fee of the latest transaction."""
+        return False
+
+    def run_call(self, request: Mapping[str, Any], is_view: bool) -> str:
+        """Run a call on the latest or else the pending block; return its output."""
+        if is_view:
+            overrides = self.view_overrides()
+            return str(self.request("eth_call", request, "latest", None, overrides))
+        return str(self.request("eth_call", request, "pending"))
 
     def require_code(self, contract: Contract, block: str) -> None:
         """Raise DevChainError if there is no code at a contract's address.
@@ -551,7 +668,20 @@ class Deploying(ABC):
         """Build the Reverted exception for a JSON-RPC error from a failed contract."""
         output = bytes.fromhex(str(error.get("data") or "0x")[2:])
         line, hints = (why.line, why.hints) if why else (None, ())
-        return Reverted(error, self.sources.errors_for(output), line, hints)
+        if why is None or (failed := why.failed) is None:
+            return Reverted(error, self.sources.errors_for(output), line, hints)
+        raisers, own, errors = self._known.raisers(failed), None, None
+        if is_custom_error(failed, (ERROR, PANIC)):
+            own = error_decoder(raisers, output)
+            errors = own or error_decoder(self._known.all(), output)
+        if line is None and raisers:
+            line = failing_line_of(failed, raisers[0])
+        tree = self._known.call_tree(failed)
+        reverted = Reverted(error, errors or Interface(()), line, hints, tree)
+        address = raising_address(failed)
+        reverted.emitter = address_of(address) if address else None
+        reverted.is_decoded_by_emitter = own is not None
+        return reverted
 
     def failure_of(self, transaction: str) -> Reverted:
         """Build the Reverted exception for a mined transaction that failed."""

@@ -1,32 +1,59 @@
 """Decodes the logs of a contract or a transaction into events."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Protocol, Self, TypeAlias
 
 from chandlery.node.devchain.sources.interfaces import Abi, AbiEntry, Value
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.testing import abi
+from chandlery.node.testing.comparable import parse_hex
 
 Log: TypeAlias = Mapping[str, Any]
 """A log as JSON-RPC returns it."""
+MAX_CACHED_ABIS = 2_000
 
 
 class Event(Mapping[Any, Any]):
     """A decoded event, read as `event.amount`, `event["from"]` or `event[0]`.
 
-    It equals a dict or a tuple of the same values.
+    It equals a dict or a tuple of the same values. `event.emitter` is the address of
+    the contract that emitted it, as is `event.address` unless a field has that name.
     """
 
-    __slots__ = ("__dict__", "__title")
+    __slots__ = ("__dict__", "__emitter", "__has_names", "__title")
 
-    def __init__(self, name: str, fields: Mapping[str, Any]) -> None:
-        self.__title = name
+    def __init__(
+        self,
+        name: str,
+        fields: Mapping[str, Any],
+        emitter: str | None = None,
+        has_names: bool = True,
+    ) -> None:
+        self.__title, self.__emitter, self.__has_names = name, emitter, has_names
         # Event fields become attributes, so a field named `values` hides
         # Mapping.values.
         vars(self).update(fields)
 
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith(("__", "_Event__")):
+            raise AttributeError(name)
+        if name in ("address", "emitter") and self.__emitter is not None:
+            return abi.address_of(self.__emitter)
+        raise AttributeError(self.__missing(name))
+
+    def __missing(self, name: str) -> str:
+        if self.__has_names:
+            return f"no field {name}; the fields are {', '.join(vars(self))}"
+        return (
+            f"the field names of this {self.__title} are unknown, because no ABI is "
+            f"known for its emitter {self.__emitter}: read the fields by position, or "
+            "name the ABI with contract(name, address)"
+        )
+
     def __getitem__(self, key: Any) -> Any:
         fields = vars(self)
+        if isinstance(key, str) and key not in fields:
+            raise KeyError(self.__missing(key))
         return fields[key] if isinstance(key, str) else tuple(fields.values())[key]
 
     def __contains__(self, key: object) -> bool:
@@ -40,6 +67,8 @@ class Event(Mapping[Any, Any]):
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, Mapping):
+            if not self.__has_names and set(other) != set(self):
+                raise TypeError(self.__missing(""))
             return vars(self) == {key: other[key] for key in other}
         if isinstance(other, tuple | list):
             return list(vars(self).values()) == list(other)
@@ -57,14 +86,27 @@ class Hashed(bytes):
     """An indexed event argument of which the log stores only the hash.
 
     That applies to strings, bytes, arrays and structs. The object compares equal to the
-    hash, and also to the original string or bytes value.
+    hash, as bytes or as a hex string, and also to the original value.
     """
 
+    _field: Value
+
+    def __new__(cls, word: bytes, field: Value | None = None) -> Self:
+        hashed = super().__new__(cls, word)
+        hashed._field = field or Value("bytes", "", ())
+        return hashed
+
     def __eq__(self, other: object) -> bool:
-        raw = other.encode() if isinstance(other, str) else other
-        if not isinstance(raw, bytes):
+        raw = parse_hex(other) if isinstance(other, str) else other
+        if isinstance(raw, bytes) and bytes(self) == bytes(raw):
+            return True
+        text = other.encode(errors="surrogateescape") if isinstance(other, str) else raw
+        if isinstance(text, bytes) and bytes(self) == keccak256(bytes(text)):
+            return True
+        try:
+            return bytes(self) == abi.topic_of(self._field, other)
+        except abi.ArgumentError:
             return NotImplemented
-        return bytes(self) in (bytes(raw), keccak256(bytes(raw)))
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -82,6 +124,11 @@ class _Declared:
         self.topic = None if is_anonymous else f"0x{digest.hex()}"
         self._indexed = [field for field in entry.inputs if field.is_indexed]
         self._plain = [field for field in entry.inputs if not field.is_indexed]
+
+    def has_topics_of(self, log: Log) -> bool:
+        """Return whether a log has this event's signature hash and number of topics."""
+        topics = log["topics"]
+        return topics[:1] == [self.topic] and len(topics) == len(self._indexed) + 1
 
     def decode(self, log: Log) -> Event | None:
         """Decode a log, or return None if it belongs to another event.
@@ -107,53 +154,104 @@ class _Declared:
         sources = iter(plain), iter(indexed)
         values = [next(sources[field.is_indexed]) for field in self.entry.inputs]
         keys = abi.keys_of(self.entry.inputs)
-        return Event(self.entry.name, dict(zip(keys, values, strict=True)))
+        return Event(
+            self.entry.name, dict(zip(keys, values, strict=True)), log.get("address")
+        )
 
 
 def _indexed_value(field: Value, word: bytes) -> Any:
     is_hashed = field.kind in ("string", "bytes") or field.kind[-1] in ")]"
-    return Hashed(word) if is_hashed else abi.decode([field], word)[0]
+    return Hashed(word, field) if is_hashed else abi.decode([field], word)[0]
+
+
+class _Decoder:
+    """The events of one ABI."""
+
+    def __init__(self, entries: Abi) -> None:
+        self.entries = entries
+        self.events = [_Declared(at) for at in entries if at.get("type") == "event"]
+
+    def named(self, name: str) -> list[_Declared]:
+        """Return the events with this name or signature."""
+        return [at for at in self.events if name in (at.entry.name, at.entry.signature)]
+
+    def matching(self, log: Log, with_anonymous: bool = True) -> list[_Declared]:
+        """Return the events that a log may be.
+
+        Anonymous events are tried only if the log's first topic matches no other event.
+        """
+        if found := [event for event in self.events if event.has_topics_of(log)]:
+            return found
+        first = next(iter(log["topics"]), "")
+        if not with_anonymous or any(event.topic == first for event in self.events):
+            return []
+        anonymous = (event for event in self.events if event.topic is None)
+        return [event for event in anonymous if event.decode(log) is not None]
+
+
+_decoders: dict[int, _Decoder] = {}
+"""Decoders by the `id` of their ABI, which each decoder keeps alive."""
+
+
+def _decoder(entries: Abi) -> _Decoder:
+    if (found := _decoders.get(id(entries))) is None:
+        if len(_decoders) >= MAX_CACHED_ABIS:
+            _decoders.clear()
+        found = _decoders[id(entries)] = _Decoder(entries)
+    return found
+
+
+class Emitters(Protocol):
+    """Finds the ABIs with which logs are decoded (see `emitters.LogEmitters`)."""
+
+    def candidates(self, log: Log) -> Iterable[Sequence[Abi]]: ...
+
+    def interfaces(self) -> Sequence[Abi]: ...
+
+    def others(self) -> Iterable[Abi]: ...
+
+    def is_proxy(self) -> bool: ...
 
 
 class Events:
     """The events of a contract or a transaction, looked up by name or signature.
 
     `events.Transfer` and `events["Transfer(address,address,uint256)"]` each return a
-    list of Event, oldest first. A name includes all of its overloads. An undeclared
-    event raises AttributeError, and a log that cannot be decoded unambiguously raises
-    ValueError.
+    list of Event, oldest first. A name includes all of its overloads. Each log is
+    decoded with the ABI of the code that emitted it. An undeclared event raises
+    AttributeError, and a log that cannot be decoded unambiguously raises ValueError.
     """
 
     def __init__(
-        self, entries: Abi, logs: Callable[[Sequence[str] | None], Sequence[Log]]
+        self,
+        entries: Abi,
+        logs: Callable[[Sequence[str] | None], Sequence[Log]],
+        emitters: Callable[[], Emitters] | None = None,
+        is_receipt: bool = False,
     ) -> None:
         """Create a lookup for the events that the ABI `entries` declares.
 
         `logs` is a function that fetches logs. Its argument is a list of event
         signature hashes, or None for all events. The function may also return logs of
-        other events.
+        other events. With `emitters`, a receipt or a proxy also has the events of other
+        ABIs.
         """
-        self.__declared = [
-            _Declared(item) for item in entries if item.get("type") == "event"
-        ]
-        self.__logs = logs
+        self.__own, self.__logs = _decoder(entries), logs
+        self.__emitters, self.__is_receipt = emitters, is_receipt
 
     def __getitem__(self, name: str) -> list[Event]:
         if not isinstance(name, str):
             raise TypeError("events are selected by name, as in events.Transfer[-1]")
         name = name.replace(" ", "")
-        wanted = [
-            event
-            for event in self.__declared
-            if name in (event.entry.name, event.entry.signature)
-        ]
-        if not wanted:
-            known = dict.fromkeys(event.entry.signature for event in self.__declared)
+        emitters = self.__emitters() if self.__emitters else None
+        wanted = self.__own.named(name)
+        if not (wanted or self.__is_foreign(name, emitters)):
+            known = dict.fromkeys(event.entry.signature for event in self.__own.events)
             raise AttributeError(f"there is no event {name}; known: {', '.join(known)}")
         topics = [event.topic for event in wanted if event.topic is not None]
-        logs = self.__logs(topics if len(topics) == len(wanted) else None)
-        found = (self.__decode(log, wanted) for log in logs)
-        return [event for event in found if event is not None]
+        logs = self.__logs(topics if topics and len(topics) == len(wanted) else None)
+        found = (_decode(log, name, *self.__matching(log, emitters)) for log in logs)
+        return abi.Array(event for event in found if event is not None)
 
     def __getattr__(self, name: str) -> list[Event]:
         if name.startswith(("__", "_Events__")):
@@ -161,24 +259,63 @@ class Events:
         return self[name]
 
     def __dir__(self) -> list[str]:
-        return [event.entry.name for event in self.__declared]
+        return [event.entry.name for event in self.__own.events]
 
-    def __decode(self, log: Log, wanted: Sequence[_Declared]) -> Event | None:
-        """Decode a log if it is one of the `wanted` events, and otherwise return None.
+    def __bool__(self) -> bool:
+        return bool(self.__logs(None))
 
-        Anonymous events are tried only if the log's first topic matches no other event.
-        """
-        first = next(iter(log["topics"]), "")
-        candidates = [event for event in self.__declared if event.topic == first]
-        candidates = candidates or [e for e in self.__declared if e.topic is None]
-        fitting = {
-            event.entry.signature: (event, decoded)
-            for event in reversed(candidates)
-            if (event in wanted or event.topic is None)
-            and (decoded := event.decode(log)) is not None
-        }
-        found = [decoded for event, decoded in fitting.values() if event in wanted]
-        if found and len(fitting) > 1:
-            names = " or ".join(sorted(fitting))
-            raise ValueError(f"an anonymous log may be {names}: read the raw logs")
-        return found[0] if found else None
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, list | tuple | dict):
+            raise TypeError("select events by name, as in events.Transfer == [...]")
+        return self is other
+
+    __hash__ = object.__hash__
+
+    def __is_foreign(self, name: str, emitters: Emitters | None) -> bool:
+        """Return whether the logs may include an event that another ABI declares."""
+        if emitters is None or not (self.__is_receipt or emitters.is_proxy()):
+            return False
+        return any(_decoder(entries).named(name) for entries in emitters.others())
+
+    def __matching(
+        self, log: Log, emitters: Emitters | None
+    ) -> tuple[list[_Declared], bool]:
+        """Return the events that a log may be, and whether their names apply to it."""
+        if emitters is None:
+            return self.__own.matching(log), True
+        for group in emitters.candidates(log):
+            if found := [at for each in group for at in _decoder(each).matching(log)]:
+                return found, True
+        if found := _with_topics_of(log, emitters.interfaces()):
+            return found, True
+        return _with_topics_of(log, [self.__own.entries, *emitters.others()]), False
+
+
+def _with_topics_of(log: Log, abis: Iterable[Abi]) -> list[_Declared]:
+    return [at for each in abis for at in _decoder(each).matching(log, False)]
+
+
+def _decode(
+    log: Log, name: str, matching: Sequence[_Declared], has_names: bool
+) -> Event | None:
+    """Decode a log if it is the event `name`, and otherwise return None.
+
+    If the `matching` events differ in their field names, the fields get no names.
+    """
+    if not any(name in (at.entry.name, at.entry.signature) for at in matching):
+        return None
+    if len(signatures := {at.entry.signature for at in matching}) > 1:
+        names = " or ".join(sorted(signatures))
+        raise ValueError(f"an anonymous log may be {names}: read the raw logs")
+    entries = {at.entry for at in matching}
+    if len({tuple(field.is_indexed for field in at.inputs) for at in entries}) > 1:
+        raise ValueError(
+            f"the known contracts index different fields of {name}, and no ABI is "
+            f"known for its emitter {log['address']}: name one with contract(name, "
+            "address)"
+        )
+    event = matching[0].decode(log)
+    if event is None or (has_names and len(entries) == 1):
+        return event
+    fields = {f"_{at}": value for at, value in enumerate(vars(event).values())}
+    return Event(matching[0].entry.name, fields, log["address"], has_names=False)

@@ -13,7 +13,7 @@ import subprocess
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import fields, replace
-from functools import partial
+from functools import partial, update_wrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -38,6 +38,8 @@ from chandlery.node.networks.settings import (
     read_settings,
 )
 from chandlery.node.testing.background import Background
+from chandlery.node.testing.lazy_imports import import_eth_account, import_web3
+from chandlery.node.testing.network_contracts import DEADLINE_S, NetworkContracts
 
 if TYPE_CHECKING:
     from eth_account.signers.local import LocalAccount
@@ -46,7 +48,6 @@ if TYPE_CHECKING:
     from chandlery.node.testing.web3_clients import AccountSigner
 
 
-DEADLINE_S = 60.0
 # The timeout is long because a healthy validator can stall for seconds on a busy
 # machine.
 REQUEST_TIMEOUT_S = 10.0
@@ -106,6 +107,11 @@ class Validator:
     def is_running(self) -> bool:
         """Whether the process exists, even if it is paused."""
         return self._process is not None and self._process.poll() is None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the process exists and is not paused."""
+        return self.is_running and not self._is_paused
 
     def kill(self) -> None:
         """Kill the process with SIGKILL, and wait until it has exited."""
@@ -292,11 +298,41 @@ def _plan(validators: int | None, settings: Mapping[str, Any]) -> NetworkPlan:
     return replace(plan, node_settings=nodes)
 
 
-class QbftNetwork:
+class _ClientMethod:
+    """Lets `network.w3` be used as a client, as on a dev chain, and as a method."""
+
+    def __init__(self, method: "Callable[..., Web3]") -> None:
+        self._method = method
+        update_wrapper(self, method)
+
+    def __call__(self, *arguments: Any, **named: Any) -> "Web3":
+        return self._method(*arguments, **named)
+
+    def __get__(self, network: "QbftNetwork | None", owner: type | None = None) -> Any:
+        return self if network is None else _BoundClient(self._method, network)
+
+
+class _BoundClient:
+    def __init__(self, method: "Callable[..., Web3]", network: "QbftNetwork") -> None:
+        self._method, self._network = method, network
+
+    def __call__(self, node: int = 0) -> "Web3":
+        return self._method(self._network, node)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._network.client(), name)
+
+
+class QbftNetwork(NetworkContracts):
     """A network of real validator processes, as the `qbft_network` fixture provides.
 
     Methods take a node's index, starting from 0. `nodes` is the list of Validators,
     with any followers at its end, and `seed` is the seed of `random`.
+
+    `deploy`, `contract`, `reverts`, `transact`, `balance` and `request` work as on a
+    dev chain. They use a running node in the largest partition.
     """
 
     def __init__(
@@ -309,6 +345,11 @@ class QbftNetwork:
             )
         self._directory = directory
         self._plan = _plan(validators, settings)
+        super().__init__(self._plan.consensus)
+        self._current = 0
+        """The index of the node that the contract methods use."""
+        self._groups: list[set[int]] = []
+        self._clients: dict[str, Web3] = {}
         self.seed = random.randrange(2**32) if seed is None else seed
         self.random = random.Random(self.seed)
         """A seeded random generator for the test's own use. If the test fails, its
@@ -352,7 +393,7 @@ class QbftNetwork:
             self._background.run(self._relays.close())
             self._background.stop()
         self.nodes, self._background = [], None
-        self._signer = None
+        self._signer, self._clients = None, {}
 
     def _start(self, directory: Path) -> None:
         places = create_network(directory, self._plan)
@@ -369,11 +410,14 @@ class QbftNetwork:
 
     # -- clients
 
+    @_ClientMethod
     def w3(self, node: int = 0) -> "Web3":
         """Return a web3.py client for a node, which signs for `accounts` locally.
 
-        The first account is the default sender.
+        The first account is the default sender. Without a call, as in
+        `network.w3.eth`, it is the client for the node that `deploy` uses.
         """
+        import_web3()
         from web3 import Web3
 
         client = Web3(Web3.HTTPProvider(self.nodes[node].url, PAST_PROXIES))
@@ -388,23 +432,54 @@ class QbftNetwork:
         self._let_sign(client, node)
         return client
 
+    def client(self) -> "Web3":
+        if (url := self._url()) not in self._clients:
+            self._clients[url] = self.w3(self._current)
+        return self._clients[url]
+
     def _let_sign(self, client: "Web3 | AsyncWeb3[Any]", node: int) -> None:
+        signing: Any = self._account_signer().middleware(self.nodes[node].url)
+        client.middleware_onion.inject(signing, layer=0)
+        if accounts := self.accounts:
+            client.eth.default_account = accounts[0].address
+
+    def _account_signer(self) -> "AccountSigner":
+        import_web3()
         from chandlery.node.testing.web3_clients import AccountSigner
 
-        accounts: Any = self.accounts
         if self._signer is None:
-            self._signer = AccountSigner(accounts)
-        signing: Any = self._signer.middleware(self.nodes[node].url)
-        client.middleware_onion.inject(signing, layer=0)
-        if accounts:
-            client.eth.default_account = accounts[0].address
+            self._signer = AccountSigner(self.accounts)
+        return self._signer
 
     @property
     def accounts(self) -> "list[LocalAccount]":
         """The funded accounts: by default the dev chain's ten, with 10,000 ether."""
-        from eth_account import Account
+        import_eth_account()
+        from chandlery.node.testing.accounts import account_of
 
-        return [Account.from_key(key.secret) for key in self._plan.account_keys]
+        return [account_of(key.secret) for key in self._plan.account_keys]
+
+    @property
+    def default_sender(self) -> str:
+        if not self._plan.account_keys:
+            raise NetworkFailed("this network has no funded account to send from")
+        return f"0x{self._plan.account_keys[0].address.hex()}"
+
+    def _sign_and_send(self, fields: Mapping[str, Any]) -> Mapping[str, Any] | None:
+        sent = self._account_signer().submitter(self._url())(fields)
+        return None if sent is None else sent.result()
+
+    def _url(self) -> str:
+        """Stay with one node for as long as possible, so that reads see all writes."""
+        active = {at for at, node in enumerate(self.nodes) if node.is_active}
+        groups = [group & active for group in self._groups]
+        usable = max([active.difference(*groups), *groups], key=len)
+        if not usable:
+            raise NetworkFailed("no node is running: restart one first")
+        if self._current not in usable:
+            self._current = max(sorted(usable), key=lambda at: self.height(at) or 0)
+            self.wait_for_height(self._final_height, [self._current])
+        return self.nodes[self._current].url
 
     # -- faults
 
@@ -450,7 +525,8 @@ class QbftNetwork:
 
         Unlisted nodes form one more group. The call replaces any earlier partition.
         """
-        self._on_loop(partial(self._relays.partition, groups))
+        self._groups = [set(group) for group in groups]
+        self._on_loop(partial(self._relays.partition, self._groups))
 
     def delay(self, seconds: float, nodes: Iterable[int] | None = None) -> None:
         """Set a one-way delay of `seconds` on all links of `nodes` (default: all)."""

@@ -179,6 +179,12 @@ SETTINGS = {
     "timestamps": (
         "rising (default), or shared to let a block have its parent's timestamp"
     ),
+    "clock": (
+        "virtual to let time move only with blocks and on request, wall, or auto "
+        "(default), which is wall until a test sets or advances the time"
+    ),
+    "timestamp": ("The Unix time of the first block"),
+    "base_fee": ("The first block's base fee, in wei or as in 2 gwei; 0 stays 0"),
     "fork_url": ("The JSON-RPC URL to fork, such as $NODE_URL or URL@BLOCK"),
     "fork_block": ("The number of the block to fork (default: the latest)"),
     "fork_transaction_hash": (
@@ -193,10 +199,11 @@ CHOSEN: pytest.StashKey[dict[str, dict[str, Any]]] = pytest.StashKey()
 MARKS = (
     "devchain(**settings): run the test on a dev chain with these settings, which "
     "override the ini options (chain_id, executor, automine, block_time_s, "
-    "timestamps, gas_limit, hardfork, code_size_limit, compat, enable_tx_gas_limit, "
-    "mnemonic, fork_url, fork_block, fork_transaction_hash)",
+    "clock, timestamps, gas_limit, hardfork, code_size_limit, compat, "
+    "enable_tx_gas_limit, mnemonic, fork_url, fork_block, fork_transaction_hash)",
     "qbft(validators=4, seed=None, **settings): set the size and seed of qbft_network "
-    "or qbft_simulation; qbft_network also takes chain_id, executor and consensus",
+    "or qbft_simulation; qbft_network also takes chain_id, hardfork, executor, "
+    "consensus and the keys of a network file",
 )
 
 
@@ -585,9 +592,10 @@ def make_qbft_network(
     """A function that starts a network of real validators and returns a QbftNetwork.
 
     Call it as `make_qbft_network(validators=4, seed=None, **settings)`. The settings
-    are `chain_id`, `executor` and `consensus` (a ConsensusConfig). It raises TypeError
-    for an unknown setting, and NetworkFailed if a node does not start. All networks are
-    stopped after the test.
+    are `consensus` (a ConsensusConfig), `config` (a network file) and that file's keys,
+    such as `chain_id`, `hardfork` and `executor`. It raises TypeError for an unknown
+    setting, and NetworkFailed if a node does not start. All networks are stopped after
+    the test.
     """
     made: list[QbftNetwork] = []
     shown = request.node.stash.setdefault(NETWORKS, [])
@@ -599,6 +607,7 @@ def make_qbft_network(
 
         directory = tmp_path_factory.mktemp("qbft")
         network = QbftNetwork(directory, validators, seed, settings)
+        network.sources.add(_defaults(request.config)["sources"].contracts)
         made.append(network)
         shown.append(network)
         network.start()

@@ -2,24 +2,20 @@
 
 import contextlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Any, TypeAlias
 
+from chandlery.node.devchain.output import ESTIMATE_FAILED, HALTS
 from chandlery.node.devchain.sources.interfaces import SELECTOR_BYTES, Interface, shown
-from chandlery.node.execution.calls import PANIC, revert_reason
+from chandlery.node.execution.calls import ERROR, PANIC, revert_reason
 from chandlery.node.testing import abi
+from chandlery.node.testing.comparable import Bytes
 
 REVERTED = 3
 """The JSON-RPC error code for a call that executed REVERT."""
-HALTS = (
-    *("out of gas", "invalid opcode", "invalid jump destination", "stack underflow"),
-    *("stack limit reached", "write protection", "return data out of bounds"),
-    *("max code size exceeded", "invalid code", "contract address collision"),
-    *("max call depth exceeded", "execution failed"),
-)
-"""The prefixes of the error messages for EVM failures other than REVERT."""
 SYNONYMS = {
-    "gas required exceeds allowance": "out of gas",
+    ESTIMATE_FAILED: "out of gas",
     "Out of stack": "stack limit reached",
 }
 """Maps alternative wordings of EVM failures to the standard wording in HALTS. Gas
@@ -90,6 +86,8 @@ class Reverted(DevChainError):
     - `output` is the raw revert data as bytes.
     - `line` is the failing line as "path:number text", or None if it is unknown.
     - `hints` lists the features of later hard forks that the contract tried to use.
+    - `emitter` is the address of the contract in which the failure began, or None.
+    - `call_tree` shows the calls that led to the failure; empty if it was not traced.
     """
 
     def __init__(
@@ -98,9 +96,13 @@ class Reverted(DevChainError):
         errors: Interface,
         line: str | None,
         hints: Sequence[str] = (),
+        format_tree: Callable[[], str] = str,
     ) -> None:
         super().__init__(error)
-        self.output = bytes.fromhex(str(self.data or "0x")[2:])
+        self.output = Bytes.fromhex(str(self.data or "0x")[2:])
+        self.emitter: abi.Address | None = None
+        self.is_decoded_by_emitter = False
+        self._format_tree, self._signature = format_tree, ""
         self.line, self.hints = line, tuple(hints)
         halt = halt_of(self.args[0])
         # The source line can explain only a deliberate failure (REVERT or INVALID).
@@ -116,6 +118,11 @@ class Reverted(DevChainError):
         self.reason = revert_reason(self.output) or self.reason
         self._halt = halt
 
+    @cached_property
+    def call_tree(self) -> str:
+        """The decoded calls, each with its arguments, result and source line."""
+        return self._format_tree()
+
     def decode_with(self, errors: Interface) -> None:
         """Decode the revert data as a custom error, if the ABI `errors` declares it.
 
@@ -127,6 +134,7 @@ class Reverted(DevChainError):
         with contextlib.suppress(ValueError):  # Malformed data is shown undecoded.
             self.arguments = abi.decode(entry.inputs, self.output[SELECTOR_BYTES:])
             self.name, self._parameters = entry.name, entry.inputs
+            self._signature = entry.signature
             known = revert_reason(self.output) or errors.error(self.output)
             self.reason = known or entry.name
 
@@ -139,15 +147,16 @@ class Reverted(DevChainError):
             reason = f"unknown error {shown(self.output)}"
         if reason not in text:
             text = f"{text}: {reason}"
+        tree = self.call_tree.splitlines()
         hints = [hint for hint in self.hints if hint not in text]
-        return "\n    ".join(filter(None, (text, self.line, *hints)))
+        return "\n    ".join(filter(None, (text, self.line, *hints, *tree)))
 
     def is_for(self, reason: Reason, arguments: Sequence[Any]) -> bool:
         """Return whether this failure matches the arguments of `chain.reverts`.
 
         A string `reason` must equal one of these: the whole revert reason, the custom
-        error's name, Vyper's name for the kind of failure, or the `dev:` comment on the
-        failing source line.
+        error's name or signature, Vyper's name for the kind of failure, or the `dev:`
+        comment on the failing source line.
         """
         if isinstance(reason, int):
             return self.name == "Panic" and self.arguments == (reason,)
@@ -156,9 +165,10 @@ class Reverted(DevChainError):
         elif reason:
             said = self._remark if self._halt else self.reason
             known = (self.reason, self.name, self.kind, said, f"dev: {said}")
-            is_named = reason in known
-        else:
-            is_named = not self.reason and not self.name
+            is_named = reason in known or reason == self._signature
+        else:  # An error that no known ABI declares is a reason too.
+            is_bare = not self.output or self.output.startswith(ERROR)
+            is_named = is_bare and not self.reason and not self.name
         return is_named and (not arguments or self._has(arguments))
 
     def _has(self, arguments: Sequence[Any]) -> bool:
@@ -170,7 +180,10 @@ class Reverted(DevChainError):
             arguments = abi.decode(
                 self._parameters, abi.encode(self._parameters, arguments)
             )
-        return self.arguments == tuple(arguments)
+        try:
+            return self.arguments == tuple(arguments)
+        except TypeError:  # An expected argument has a form that its type cannot take.
+            return False
 
 
 class CaughtRevert:

@@ -121,6 +121,11 @@ class AccountSigner:
 
         Add it as the innermost middleware, with `inject(..., layer=0)`.
         """
+        submit = self.submitter(url)
+        return lambda client: _Sending(client, submit)
+
+    def submitter(self, url: str) -> Submit:
+        """Return a function that signs transactions and sends them to `url`."""
         node = Web3(HTTPProvider(url, PAST_PROXIES))
         build: Any = SignAndSendRawMiddlewareBuilder.build(self._accounts)
         send = partial(self._send, url, node, build(node))
@@ -129,7 +134,7 @@ class AccountSigner:
             thread = self._threads.get(fields.get("from"))
             return None if thread is None else thread.submit(send, fields)
 
-        return lambda client: _Sending(client, submit)
+        return submit
 
     def close(self) -> None:
         """Cancel the queued transactions and stop the signing threads."""

@@ -14,6 +14,7 @@
 | `deploy(name, *arguments, sender=, value=, gas=)` | deploy a project's contract |
 | `deploy_blueprint(name)` | deploy a blueprint for `create_from_blueprint` |
 | `contract(name, address)` | use a contract that is already deployed |
+| `vault.deposit.calldata(*arguments)` | encode a call, as for a proxy's initializer |
 | `reverts(reason)` | assert that the code in a `with` block reverts |
 | `last_receipt` | gas, fee and events of the latest transaction |
 | `accounts`, `balance(of)`, `set_balance(of, wei)` | ten accounts, with their keys |

@@ -143,6 +143,14 @@ class SourceMap:
         kind = self.failures.get(counter, "")
         return _shown(self.file_at(mapped), self.lines[mapped], kind)
 
+    def last_statement(self, counters: Sequence[int]) -> str | None:
+        """Describe the last statement that ran; `counters` are newest first."""
+        known = (at for at in counters if at in self.lines and at not in self.headers)
+        counter = next(known, self._whole(counters))
+        if counter is None or counter not in self.lines:
+            return None
+        return _shown(self.file_at(counter), self.lines[counter])
+
     def _origin(self, counters: Sequence[int]) -> int | None:
         """Return the program counter that best explains a failure, or None.
 

@@ -1,0 +1,164 @@
+"""Runs calls and gas estimates with the fees that a transaction would see.
+
+An executor follows geth: in a call without a gas price, BASEFEE and GASPRICE are zero.
+A contract that reads them then behaves differently in the call and in the transaction.
+The calls here get a gas price, and the sender is given the cost of the gas for the
+duration of the call, so that the contract still sees the sender's whole balance.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, cast
+
+from chandlery.node.chain.hardforks import GAS_PER_BLOB
+from chandlery.node.chain.transaction import Transaction
+from chandlery.node.devchain.chain import MiningChain
+from chandlery.node.execution.calls import estimate_gas
+from chandlery.node.execution.executor import (
+    AccountOverride,
+    BlockEnv,
+    Call,
+    CallResult,
+    Overrides,
+    Scratch,
+    StateView,
+    TracerConfig,
+)
+from chandlery.node.rpc.call_arguments import FEES, PreparedCall, raise_on_failure
+from chandlery.node.rpc.errors import server_error
+from chandlery.node.rpc.methods.state import StateMethods
+from chandlery.node.rpc.params import MAX_UINT256, BlockId, Params
+from chandlery.node.rpc.signing import SUGGESTED_PRIORITY_FEE_WEI, fill
+
+
+def at_gas_price(
+    view: StateView, call: Call, overrides: Overrides, price: int
+) -> tuple[Call, Overrides]:
+    """Return `call` with a gas price in wei, and overrides that pay for its gas.
+
+    A call whose sender lacks the value stays unchanged, so that its error shows the
+    real balance. This function may block on a fork.
+    """
+    given = overrides.get(call.sender) or AccountOverride()
+    balance = view.balance(call.sender) if given.balance is None else given.balance
+    if balance < call.value:
+        return call, overrides
+    cost = call.gas * price + len(call.blob_hashes) * GAS_PER_BLOB * call.blob_fee
+    funded = replace(given, balance=min(balance + cost, MAX_UINT256))
+    return replace(call, gas_price=price), {**overrides, call.sender: funded}
+
+
+class PricedView:
+    """The call methods of a `StateView`, for calls that see a given gas price."""
+
+    def __init__(self, view: StateView, price: int) -> None:
+        self._view, self._price = view, price
+
+    def call(self, call: Call, env: BlockEnv, overrides: Overrides) -> CallResult:
+        """Run a call and discard its changes."""
+        call, overrides = at_gas_price(self._view, call, overrides, self._price)
+        return self._view.call(call, env, overrides)
+
+    def trace_call(
+        self, call: Call, env: BlockEnv, overrides: Overrides, tracer: TracerConfig
+    ) -> Any:
+        """Return a call's trace in geth's format. Raises TraceError."""
+        call, overrides = at_gas_price(self._view, call, overrides, self._price)
+        return self._view.trace_call(call, env, overrides, tracer)
+
+    def estimate_gas(
+        self, call: Call, env: BlockEnv, overrides: Overrides
+    ) -> int | CallResult:
+        """Return the lowest sufficient gas limit, or else the failed result."""
+        trials = _Trials(self, env, overrides, self._view.scratch(env).max_gas)
+        return estimate_gas(cast("Scratch", trials), replace(call, gas_price=0))
+
+
+class _Trials:
+    """The part of `Scratch` that a gas estimate uses. Every run starts afresh."""
+
+    def __init__(
+        self, view: PricedView, env: BlockEnv, overrides: Overrides, max_gas: int
+    ) -> None:
+        self._view, self._env, self._overrides = view, env, overrides
+        self.max_gas = max_gas
+
+    def copy(self) -> "_Trials":
+        return self
+
+    def run(self, call: Call) -> CallResult:
+        return self._view.call(call, self._env, self._overrides)
+
+
+def gas_price_of(tx: Transaction, env: BlockEnv) -> int:
+    """Return the gas price at which to simulate a transaction, in wei.
+
+    It is at least the base fee, because the pool reports an offer that is too low.
+    """
+    return max(env.base_fee_per_gas, tx.effective_gas_price(env.base_fee_per_gas))
+
+
+async def fill_with_fees(
+    chain: MiningChain, request: Mapping[str, Any], gas_cap: int
+) -> Transaction:
+    """Complete a transaction like `fill`, but estimate its gas at its own fees.
+
+    Raises RpcError.
+    """
+    if request.get("gas") is None:
+        call, tx = await fill(chain, {**request, "gas": hex(gas_cap)}, gas_cap)
+        env, view = await chain.state_to_come(call.sender)
+        if call.blob_hashes:
+            call = replace(call, blob_fee=chain.blob_base_fee(env.excess_blob_gas))
+        priced = PricedView(view, gas_price_of(tx, env))
+        gas = await chain.blocking(lambda: priced.estimate_gas(call, env, {}))
+        if isinstance(gas, CallResult):
+            raise_on_failure(gas)
+            raise server_error("gas required exceeds allowance")
+        request = {**request, "gas": hex(gas)}
+    _, tx = await fill(chain, request, gas_cap)
+    return tx
+
+
+class PricedCalls(StateMethods):
+    """A dev chain's eth_estimateGas and eth_call.
+
+    An estimate without fee fields sees the default fees of eth_sendTransaction.
+    """
+
+    prices_calls = False
+    """Whether eth_call also sees those fees, instead of zero as in geth."""
+
+    async def _asked(self, raw: Any) -> PreparedCall:
+        params = Params(raw, 4)
+        prepare = self._prepare if self.prices_calls else super()._prepare
+        return await prepare(params, params.block(1))
+
+    async def _prepare(self, params: Params, block_id: BlockId | None) -> PreparedCall:
+        asked, request = await super()._prepare(params, block_id), params.object(0)
+        if any(request.get(name) is not None for name in ("gasPrice", FEES[0])):
+            return asked
+        chain, env = self._chain, asked.env
+        overridden = params.object(3, optional=True).keys()
+        is_latest = block_id is not None and block_id.tag == "latest"
+        if is_latest and overridden.isdisjoint(("baseFee", "baseFeePerGas")):
+            env = replace(env, base_fee_per_gas=chain.rules.base_fee_after(chain.head))
+        view = PricedView(asked.view, env.base_fee_per_gas + SUGGESTED_PRIORITY_FEE_WEI)
+        return asked._replace(view=cast("StateView", view), env=env)
+
+    async def trace(self, raw: Any, is_estimate: bool, tracer: TracerConfig) -> Any:
+        """Trace the call that eth_call or eth_estimateGas runs for the parameters
+        `raw`. Raises RpcError.
+        """
+        if is_estimate:
+            params = Params(raw, 4)
+            block_id = None if params.raw(1) is None else params.block(1)
+            asked = await self._prepare(params, block_id)
+        else:
+            asked = await self._asked(raw)
+        try:
+            return await self._chain.blocking(
+                lambda: asked.view.trace_call(*asked.arguments, tracer)
+            )
+        except ValueError as error:
+            raise server_error(str(error)) from None

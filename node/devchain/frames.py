@@ -1,0 +1,138 @@
+"""Finds the code and the source line of each frame in a callTracer result."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+from chandlery.node.devchain.sources.interfaces import address_of
+from chandlery.node.devchain.sources.registry import LAST_STEPS
+from chandlery.node.devchain.sources.source_map import SourceMap
+from chandlery.node.primitives.types import Address
+
+Frame: TypeAlias = Mapping[str, Any]
+"""One call in the result of geth's callTracer."""
+Steps: TypeAlias = Sequence[Mapping[str, Any]]
+"""The `structLogs` of an opcode-level trace."""
+
+CALL_OPCODES = frozenset(
+    {"CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2"}
+)
+DELEGATION = bytes.fromhex("ef0100")
+"""The prefix of the code of an account that delegates to a contract (EIP-7702)."""
+
+
+class FailedCall(NamedTuple):
+    """The trace of a failure, which stays readable after the chain is reverted."""
+
+    calls: Frame
+    steps: Steps
+    """The opcode-level trace; empty if it is unavailable."""
+    codes: Mapping[Address, bytes]
+    """The code that ran for each called address."""
+
+    @classmethod
+    def of(
+        cls, calls: Frame, steps: Steps, code_of: Callable[[Address], bytes]
+    ) -> "FailedCall":
+        """Read the code of the called contracts with `code_of`."""
+        codes: dict[Address, bytes] = {}
+        for frame in frames(calls):
+            if not frame.get("to") or (at := called_address(frame)) in codes:
+                continue
+            if not is_creation(frame):
+                codes[at] = running_code(at, code_of)
+            elif not frame.get("error"):
+                # The failure has removed this contract from the state.
+                codes[at] = output_of(frame)
+        return cls(calls, steps, codes)
+
+
+def running_code(at: Address, code_of: Callable[[Address], bytes]) -> bytes:
+    """Return the code that a call to `at` runs, following an EIP-7702 delegation."""
+    code = code_of(at)
+    return code_of(Address(code[3:])) if code.startswith(DELEGATION) else code
+
+
+def frames(call: Frame) -> Iterator[Frame]:
+    """Yield a call and all its subcalls in the order in which they began."""
+    waiting = [call]
+    while waiting:
+        yield (frame := waiting.pop())
+        waiting += reversed(frame.get("calls") or ())
+
+
+def called_address(frame: Frame) -> Address:
+    """Return the address whose code a frame ran; empty for a failed creation."""
+    return address_of(frame.get("to") or "")
+
+
+def is_creation(frame: Frame) -> bool:
+    """Return whether a frame ran creation code."""
+    return str(frame["type"]).startswith("CREATE")
+
+
+def output_of(frame: Frame) -> bytes:
+    """Return a frame's return data or revert data."""
+    return bytes.fromhex(str(frame.get("output") or "0x")[2:])
+
+
+def cause_of(frame: Frame) -> Frame | None:
+    """Return the subcall whose revert data a failed frame has passed on, if any."""
+    calls = frame.get("calls") or ()
+    # Empty revert data identifies no subcall, so only the last one can be the cause.
+    for call in reversed(calls if output_of(frame) else calls[-1:]):
+        if call.get("error") and output_of(call) == output_of(frame):
+            return call  # type: ignore[no-any-return]
+    return None
+
+
+def origin(frame: Frame) -> Frame:
+    """Return the frame that produced a failed frame's revert data."""
+    while (cause := cause_of(frame)) is not None:
+        frame = cause
+    return frame
+
+
+class _Run:
+    """The program counters of one frame."""
+
+    def __init__(self, frame: Frame) -> None:
+        self.frame = frame
+        self.counters: list[int] = []
+        self.subcalls = iter(frame.get("calls") or ())
+        self.call_sites: dict[int, int] = {}
+        """Maps the `id` of each subcall to the length of `counters` when it began."""
+
+    def line(self, known: SourceMap) -> str | None:
+        cause = cause_of(self.frame) if self.frame.get("error") else None
+        end = self.call_sites.get(id(cause), len(self.counters))
+        last = self.counters[max(0, end - LAST_STEPS) : end][::-1]
+        if self.frame.get("error") and cause is None:
+            return known.describe(last, output_of(self.frame))
+        return known.last_statement(last)
+
+
+def source_lines(
+    failed: FailedCall, map_of: Callable[[Frame], SourceMap | None]
+) -> dict[int, str]:
+    """Return the source line of each frame that has one, by the frame's `id`.
+
+    It is the line that failed or made the failing call, or else the last one that ran.
+    """
+    runs = [_Run(failed.calls)]
+    stack = runs[:]
+    called: Frame | None = None
+    for step in failed.steps:
+        if step["depth"] > len(stack):
+            if called is None:  # The two traces disagree, so any line could be wrong.
+                return {}
+            runs.append(_Run(called))
+            stack.append(runs[-1])
+        del stack[step["depth"] :]
+        run = stack[-1]
+        run.counters.append(step["pc"])
+        called = next(run.subcalls, None) if step["op"] in CALL_OPCODES else None
+        if called is not None:
+            run.call_sites[id(called)] = len(run.counters)
+    maps = ((run, map_of(run.frame)) for run in runs if run.counters)
+    lines = ((run, run.line(known)) for run, known in maps if known)
+    return {id(run.frame): line for run, line in lines if line}

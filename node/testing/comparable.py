@@ -1,0 +1,120 @@
+"""Results that compare equal to every form in which a test may write the same value.
+
+Arguments may be given as hex strings or as amounts such as "1 ether". A plain `bytes`
+or `int` result would silently differ from the text that was passed in.
+"""
+
+import re
+from collections.abc import Callable
+from decimal import Decimal
+from fractions import Fraction
+from typing import Any
+
+UNITS = {"wei": 0, "gwei": 9, "ether": 18}
+AMOUNT = re.compile(
+    r"\s*([-+]?(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d{1,3})?)\s*(wei|gwei|ether)\s*", re.I
+)
+HEX_DIGITS = re.compile(r"(?:0[xX])?((?:[0-9a-fA-F]{2})*)")
+
+
+def parse_amount(text: str) -> Fraction | None:
+    """Return the wei in a text such as "1.5 ether", or None if it is not an amount."""
+    found = AMOUNT.fullmatch(text.replace("_", ""))
+    if found is None:
+        return None
+    return Fraction(Decimal(found[1])) * Fraction(10) ** UNITS[found[2].lower()]
+
+
+def parse_hex(text: str) -> bytes | None:
+    """Return the bytes of a hex string with or without 0x, or None for other text."""
+    found = HEX_DIGITS.fullmatch(text)
+    return bytes.fromhex(found[1]) if found else None
+
+
+def _compared(method: Callable[[int, Any], Any]) -> Callable[[int, Any], Any]:
+    def compare(self: int, other: Any) -> Any:
+        return method(self, _number(other) if isinstance(other, str) else other)
+
+    return compare
+
+
+def _number(text: str) -> int:
+    wei = parse_amount(text)
+    if wei is not None and wei.denominator == 1:
+        return int(wei)
+    try:
+        return int(text, 0)
+    except ValueError:
+        raise TypeError(
+            f"an integer cannot be compared with {text!r}: use an int, or a whole "
+            "amount of wei such as '1.5 ether'"
+        ) from None
+
+
+def _computed(method: Callable[..., Any]) -> Callable[..., Any]:
+    def compute(*operands: Any) -> Any:
+        result = method(*operands)
+        return result if result is NotImplemented else Integer(result)
+
+    return compute
+
+
+class Integer(int):
+    """An int that can also be compared with an amount such as "1.5 ether".
+
+    Sums, differences, products and quotients keep this ability. A comparison with a
+    string that is not a number raises TypeError.
+    """
+
+    __slots__ = ()
+
+    __eq__, __ne__ = _compared(int.__eq__), _compared(int.__ne__)
+    __lt__, __le__ = _compared(int.__lt__), _compared(int.__le__)
+    __gt__, __ge__ = _compared(int.__gt__), _compared(int.__ge__)
+    __hash__ = int.__hash__
+    __add__, __radd__ = _computed(int.__add__), _computed(int.__radd__)
+    __sub__, __rsub__ = _computed(int.__sub__), _computed(int.__rsub__)
+    __mul__, __rmul__ = _computed(int.__mul__), _computed(int.__rmul__)
+    __floordiv__ = _computed(int.__floordiv__)
+    __rfloordiv__ = _computed(int.__rfloordiv__)
+    __neg__, __abs__ = _computed(int.__neg__), _computed(int.__abs__)
+
+
+class Bytes(bytes):
+    """Bytes that also equal their hex string, in any letter case, with or without 0x.
+
+    A comparison with other text or with an int raises TypeError.
+    """
+
+    __slots__ = ()
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, str | int):
+            raw = parse_hex(other) if isinstance(other, str) else None
+            if raw is None:
+                raise TypeError(
+                    f"bytes cannot be compared with {other!r}: use bytes or a hex "
+                    "string"
+                )
+            other = raw
+        return bytes.__eq__(self, other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = bytes.__hash__
+
+
+class HexString(str):
+    """A hex string, such as a transaction hash, that also equals its bytes."""
+
+    __slots__ = ()
+
+    def __eq__(self, other: object) -> bool:
+        raw = parse_hex(other) if isinstance(other, str) else other
+        return isinstance(raw, bytes) and parse_hex(self) == bytes(raw)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = str.__hash__

@@ -1,0 +1,199 @@
+"""Gives a network of validators the contract methods of a dev chain.
+
+A validator holds no keys and has no cheat methods. So transactions are signed here, and
+failures are explained with the node's `debug_trace*` methods.
+"""
+
+import contextlib
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.timing import wait_until
+from chandlery.node.chain.genesis import ConsensusConfig
+from chandlery.node.chain.hardforks import Hardfork
+from chandlery.node.devchain.output import (
+    CALL_TRACER,
+    PLAIN_STEPS,
+    Explained,
+    explain,
+    has_failing_line,
+)
+from chandlery.node.devchain.sources.project import Sources
+from chandlery.node.devchain.transact import SPARE_GAS
+from chandlery.node.primitives.types import Address
+from chandlery.node.rpc.signing import FEE_HEADROOM, SUGGESTED_PRIORITY_FEE_WEI
+from chandlery.node.testing.abi import address_of
+from chandlery.node.testing.calls import as_json
+from chandlery.node.testing.contracts import Deploying
+from chandlery.node.testing.reverts import (
+    REVERTED,
+    DevChainError,
+    chain_error,
+    is_failure,
+)
+
+DEADLINE_S = 60.0
+MAX_TRANSACTION_GAS = 2**24
+"""The gas limit of a transaction from Osaka on (EIP-7825)."""
+MAX_TRACE_BYTES = 2**28
+MAX_TRACE_DEPTH = 2_100
+"""A call tree has two levels of JSON for each of the EVM's 1,024 levels of calls."""
+CALLS = {"tracer": CALL_TRACER.name}
+
+
+class NetworkContracts(Deploying):
+    """The contract methods of a network, which wait until each transaction is final."""
+
+    def __init__(self, consensus: ConsensusConfig) -> None:
+        super().__init__(Sources())
+        self._consensus = consensus
+        self._final_height = 0
+        """The block of the latest transaction, which any node must have to be used."""
+
+    @abstractmethod
+    def _url(self) -> str:
+        """Return the URL of a node that can make progress."""
+
+    @abstractmethod
+    def _sign_and_send(self, fields: Mapping[str, Any]) -> Mapping[str, Any] | None:
+        """Return the JSON-RPC response, or None if the sender's key is unknown."""
+
+    def request(self, method: str, *params: Any) -> Any:
+        """Call a JSON-RPC method on a running node, and return its JSON result.
+
+        Accounts and contracts in `params` are sent as their addresses. Raises Reverted
+        if a contract fails, and DevChainError for any other error response.
+        """
+        try:
+            return call(
+                self._url(),
+                method,
+                *as_json(method, params),
+                timeout_s=DEADLINE_S,
+                most_bytes=MAX_TRACE_BYTES,
+                depth=MAX_TRACE_DEPTH,
+            )
+        except RpcAnswerError as refusal:
+            error = {"code": refusal.code, "message": refusal.message}
+            error["data"] = refusal.data
+        raise self.reverted(error, None) if is_failure(error) else DevChainError(error)
+
+    def view_overrides(self) -> dict[str, str]:
+        return {}
+
+    def run_call(self, request: Mapping[str, Any], is_view: bool) -> str:
+        simulation = _Simulation(self, request, "latest" if is_view else "pending")
+        trace = self._succeeded(simulation, simulation.gas)
+        return str(trace.get("output", "0x"))
+
+    def send(self, request: Mapping[str, Any]) -> str:
+        simulation = _Simulation(self, request, "pending")
+        gas = simulation.gas if "gas" in request else self._enough_gas(simulation)
+        fees = {} if "gasPrice" in request else simulation.fees
+        fields = {**fees, **request, "gas": hex(gas)}
+        fields |= {at: address_of(fields[at]) for at in ("from", "to") if at in fields}
+        answer = self._sign_and_send(fields)
+        if answer is None:
+            raise chain_error(
+                f"{fields['from']} cannot send on a network of validators, which needs "
+                "a signature: use one of its `accounts`"
+            )
+        if "error" in answer:
+            raise DevChainError(answer["error"])
+        sent = str(answer["result"])
+        receipt = partial(self.request, "eth_getTransactionReceipt", sent)
+        found = wait_until(receipt, f"a block with the transaction {sent}", DEADLINE_S)
+        self._final_height = int(found["blockNumber"], 16)
+        return sent
+
+    def _enough_gas(self, simulation: "_Simulation") -> int:
+        """Return a gas limit with which the transaction runs as with ample gas."""
+        ample = self._succeeded(simulation, simulation.gas)
+        gas = int(ample["gasUsed"], 16) * 3 // 2 + SPARE_GAS
+        while gas < simulation.gas:
+            trace = simulation.trace(gas, CALLS)
+            if all(trace.get(at) == ample.get(at) for at in ("gasUsed", "error")):
+                return gas
+            gas *= 2
+        return simulation.gas
+
+    def _succeeded(self, simulation: "_Simulation", gas: int) -> Mapping[str, Any]:
+        """Return the call tree of a simulation. Raises Reverted if it fails."""
+        trace: Mapping[str, Any] = simulation.trace(gas, CALLS)
+        explained = self._explained(trace, partial(simulation.trace, gas))
+        if not trace.get("error"):
+            for line in explained.printed:
+                print(line)
+            return trace
+        data = trace.get("output", "0x")
+        error = {"code": REVERTED, "message": trace["error"], "data": data}
+        raise self.reverted(error, explained)
+
+    def _explained(
+        self, trace: Mapping[str, Any], run: Callable[[Mapping[str, Any]], Any]
+    ) -> Explained:
+        def code_of(at: Address) -> bytes:
+            return bytes(self.code_at(at))
+
+        steps = []
+        if has_failing_line(trace):
+            with contextlib.suppress(DevChainError):  # The trace may be too long.
+                steps = run(PLAIN_STEPS.options)["structLogs"]
+        return explain(self.sources, self._consensus.rules.fork, trace, steps, code_of)
+
+    def explanation_of(self, transaction: str) -> Explained | None:
+        run = partial(self.request, "debug_traceTransaction", transaction)
+        try:
+            return self._explained(run(CALLS), run)
+        except DevChainError:
+            return None
+
+    def failed_since(self, height: int) -> str | None:
+        for number in range(height + 1, int(self.request("eth_blockNumber"), 16) + 1):
+            for receipt in self.request("eth_getBlockReceipts", hex(number)):
+                if not int(receipt["status"], 16):
+                    return str(receipt["transactionHash"])
+        return None
+
+
+class _Simulation:
+    """Traces a transaction at its real fees, without charging its sender for gas."""
+
+    def __init__(
+        self, network: NetworkContracts, request: Mapping[str, Any], block: str
+    ) -> None:
+        self._request, self._network, self._block = request, network, block
+        header = network.request("eth_getBlockByNumber", "pending", False)
+        self._base_fee = int(header["baseFeePerGas"], 16)
+        consensus, self.gas = network._consensus, int(header["gasLimit"], 16)
+        if consensus.rules.fork >= Hardfork.OSAKA:
+            self.gas = min(self.gas, MAX_TRANSACTION_GAS)
+        if "gas" in request:
+            self.gas = int(request["gas"], 16)
+        self._tip = 0 if consensus.zero_base_fee else SUGGESTED_PRIORITY_FEE_WEI
+        self._balance = network.balance(request["from"])
+
+    @property
+    def fees(self) -> dict[str, str]:
+        """The fee fields of the transaction."""
+        most = FEE_HEADROOM * self._base_fee + self._tip
+        return {"maxFeePerGas": hex(most), "maxPriorityFeePerGas": hex(self._tip)}
+
+    def trace(self, gas: int, options: Mapping[str, Any]) -> Any:
+        """Return the result of debug_traceCall with a gas limit and tracer options."""
+        request, price = self._request, self._base_fee + self._tip
+        fields = {name: at for name, at in request.items() if name not in self.fees}
+        fields["gas"] = hex(gas)
+        overrides: dict[str, Any] = {}
+        # Without the override, an error about the value shows the real balance.
+        if self._balance >= int(request.get("value", "0x0"), 16):
+            fields["gasPrice"] = hex(price)
+            funded = {"balance": hex(self._balance + gas * price)}
+            overrides["stateOverrides"] = {str(request["from"]): funded}
+            overrides["blockOverrides"] = {"baseFeePerGas": hex(self._base_fee)}
+        return self._network.request(
+            "debug_traceCall", fields, self._block, {**overrides, **options}
+        )
