@@ -151,6 +151,10 @@ class MiningChain(Chain):
         self.lock = asyncio.Lock()
         """The lock that must be held while changing the chain's state."""
         self._thread = ThreadPoolExecutor(1, "devchain")
+        self.runs_inline = False
+        """Whether to skip the worker thread, because the only client waits anyway. A
+        fork still uses the thread, as it may wait for the network.
+        """
         self._pending: tuple[object, Pending] | None = None
         """A cache of the "pending" block, as (inputs it was built from, block). Any
         change to the chain clears the cache.
@@ -321,9 +325,11 @@ class MiningChain(Chain):
         async with self.lock:
             return await self.on_thread(work)
 
-    def on_thread(self, work: Callable[[], T]) -> Awaitable[T]:
+    async def on_thread(self, work: Callable[[], T]) -> T:
         """Run `work` on the worker thread. The caller must hold the state lock."""
-        return asyncio.get_running_loop().run_in_executor(self._thread, work)
+        if self.runs_inline and self.forked is None:
+            return work()
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     # -- transactions
 

@@ -110,7 +110,7 @@ class InProcessChain(Deploying):
         self._client: InProcessWeb3 | None = None
         self._hints: deque[str] = deque()
         self._node.report.logs_hints = False
-        self._node.calls.prices_calls = True
+        self._node.calls.prices_calls = self._node.chain.runs_inline = True
         self._is_in_example = False
         super().__init__(settings.sources)
         OPEN.append(self)
@@ -178,6 +178,7 @@ class InProcessChain(Deploying):
         Later calls return the same URL.
         """
         if self._url is None:
+            self._node.chain.runs_inline = False
             self._url = self._background.run(self._node.serve())
         return self._url
 

@@ -56,7 +56,8 @@ INTERNAL = {
     *("ask_to_end", "bring_back", "decode_with", "default_sender", "end"),
     *("explanation_of", "failed_since", "failure_of", "is_at", "is_for", "keep"),
     *("made_by", "project", "repeat", "require_code", "reverted", "steps", "title"),
-    "view_overrides",
+    *("client", "emitters", "first_own_block", "is_sponsored", "run_call", "send"),
+    *("transact_with", "view_overrides"),
 }
 """Class members that the API reference omits, because only the pytest plugin uses them.
 """

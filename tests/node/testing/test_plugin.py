@@ -115,10 +115,12 @@ def test_the_networks_of_the_guide_survive_a_killed_validator_and_a_liar(
     suite: pytest.Pytester,
 ) -> None:
     examples = [text for text in EXAMPLES if "qbft_network" in text]
-    assert len(examples) == 2
+    assert len(examples) == 3
+    pytest.importorskip("vyper", reason="the compiler is not installed")
+    (suite.path / "Token.vy").write_text(TOKEN)
     suite.makeconftest(SLOW_GOSSIP)
     suite.makepyfile(**{f"test_{at}": text for at, text in enumerate(examples)})
-    suite.runpytest_subprocess("-q").assert_outcomes(passed=2)
+    suite.runpytest_subprocess("-q").assert_outcomes(passed=3)
 
 
 def test_a_failing_simulation_shows_its_plan_and_its_seed(

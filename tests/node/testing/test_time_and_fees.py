@@ -1,0 +1,139 @@
+"""Tests that results depend neither on the wall clock nor on how a function is run."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from chandlery.testing import DevChain, DevChainError
+from tests.node.testing.handmade import STOP, function, returning
+
+POOR = "0x" + "12" * 20
+FEES = "485f523a602052333160405260605ff3"
+"""Code that returns the base fee, the gas price and the sender's balance."""
+NEEDS_BASE_FEE = "486007575f5ffd5b485f55"
+"""Code that reverts at a base fee of zero, and otherwise stores the base fee."""
+
+
+def with_settings(*settings):
+    return pytest.mark.parametrize("project_chain", settings, indirect=True, ids=str)
+
+
+on_both_executors = with_settings({}, {"executor": "pyevm"})
+
+
+@pytest.fixture(autouse=True)
+def wall(monkeypatch):
+    """Replace the wall clock with one that moves only when a test changes `now`."""
+    clock = SimpleNamespace(now=1_900_000_000, time=lambda: clock.now)
+    monkeypatch.setattr("chandlery.node.devchain.clock.time", clock)
+    return clock
+
+
+def mined_at(chain):
+    chain.mine()
+    return int(chain.request("eth_getBlockByNumber", "latest", False)["timestamp"], 16)
+
+
+def test_a_virtual_clock_ignores_the_wall_clock_even_after_a_reset(wall):
+    with DevChain(clock="virtual") as chain:
+        first = mined_at(chain)
+        wall.now += 100
+        assert mined_at(chain) == first + 1
+        chain.request("anvil_rollback", 1)
+        wall.now += 100
+        assert mined_at(chain) == first + 1
+        chain.request("anvil_reset")
+        assert mined_at(chain) == first == 1_767_225_601
+
+
+@pytest.mark.parametrize(
+    "move",
+    [
+        lambda chain, start: chain.increase_time(50),
+        lambda chain, start: chain.request("evm_setTime", start + 50),
+        lambda chain, start: chain.request("evm_setNextBlockTimestamp", start + 50),
+    ],
+)
+def test_the_default_clock_stops_once_a_test_moves_it(project_chain, wall, move):
+    start = mined_at(project_chain)
+    with project_chain.isolated():
+        wall.now += 1_000
+        move(project_chain, start)
+        wall.now += 1_000
+        assert mined_at(project_chain) == start + 50
+        wall.now += 1_000
+        assert mined_at(project_chain) == start + 51
+    assert mined_at(project_chain) == wall.now
+
+
+@with_settings({"clock": "wall"})
+def test_the_wall_clock_keeps_running_after_an_increase(project_chain, wall):
+    project_chain.increase_time(50)
+    wall.now += 1_000
+    assert mined_at(project_chain) == wall.now + 50
+
+
+@with_settings({}, {"clock": "wall"}, {"clock": "virtual"})
+def test_time_advances_on_request_with_a_fixed_block_interval(project_chain):
+    chain = project_chain
+    chain.request("anvil_setBlockTimestampInterval", 12)
+    start = mined_at(chain)
+    chain.increase_time(5)
+    chain.increase_time(100)
+    assert (mined_at(chain), mined_at(chain)) == (start + 117, start + 129)
+    chain.mine(3, interval_s=60)
+    assert mined_at(chain) == start + 129 + 180 + 12
+
+
+def test_an_unknown_clock_is_refused():
+    with pytest.raises(ValueError, match="wall, virtual, auto"):
+        DevChain(clock="frozen")
+
+
+@on_both_executors
+@pytest.mark.parametrize("wei", [None, 0, 10**18])
+def test_views_calls_and_transactions_see_the_same_fees(project_chain, make, wei):
+    chain, words = project_chain, "uint256, uint256, uint256"
+    box = make(FEES, function("view", "", words, "view"), function("go", "", words))
+    sender = chain.accounts[1] if wei is None else POOR
+    if wei is not None:
+        chain.set_balance(sender, wei)
+    chain.request("anvil_setNextBlockBaseFeePerGas", "7 gwei")
+    expected = ("7 gwei", "8 gwei", balance := chain.balance(sender))
+    assert box.view(sender=sender) == box.go.call(sender=sender) == expected
+    assert box.w3.functions.go().call({"from": str(sender)}) == [
+        *(7 * 10**9, 8 * 10**9, balance)
+    ]
+    assert box.go(sender=sender) == expected
+    assert (chain.last_receipt.fee, chain.balance(sender)) == (0, balance)
+
+
+@on_both_executors
+def test_gas_is_estimated_at_the_real_base_fee(project_chain, make):
+    chain = project_chain
+    sends = (
+        lambda box: box.go.transact().hash,
+        lambda box: chain.request("eth_sendTransaction", {"to": box}),
+        lambda box: box.w3.functions.go().transact(),
+    )
+    for send in sends:
+        sent = send(make(NEEDS_BASE_FEE, function("go")))
+        receipt = chain.request("eth_getTransactionReceipt", sent)
+        assert receipt["status"] == "0x1"
+        assert int(receipt["effectiveGasPrice"], 16) > 0
+
+
+def test_a_free_transaction_that_needs_a_base_fee_names_the_cause(project_chain, make):
+    box = make(NEEDS_BASE_FEE, function("go"))
+    project_chain.request("evm_setAutomine", False)
+    with pytest.raises(DevChainError, match="base fee of zero"):
+        box.go(sender=POOR)
+
+
+@with_settings({"base_fee": 0, "gas_limit": 100_000})
+def test_a_base_fee_of_zero_stays_zero_after_a_full_block(project_chain, make):
+    fee = make(returning("48"), function("get", "", "uint256"))
+    with project_chain.reverts():
+        make("fe", function("burn")).burn(gas=100_000)
+    make(STOP, function("go")).go(sender=POOR)
+    assert fee.get.call() == fee.get() == 0
