@@ -181,7 +181,7 @@ class Observer:
         """
         if part in self.lost_elsewhere:
             raise BenchError(f"the scenario has broken {part}, and will repair it")
-        if action == "resume" and self._is_lost(part):
+        if action == "resume" and self.is_lost(part):
             raise BenchError(f"{part} has lost its machine, and can only be restarted")
         if action in ("cut", "join"):
             await self._set_cut(part, action == "cut")
@@ -222,7 +222,7 @@ class Observer:
             return Tool.SUPERVISOR
         return Tool.FREEZE if self._cgroups is None else Tool.FREEZE_AND_FILTER
 
-    def _is_lost(self, part: str) -> bool:
+    def is_lost(self, part: str) -> bool:
         """Return whether a component's machine is lost. The supervisor only knows that
         its processes are paused.
         """
@@ -257,7 +257,7 @@ class Observer:
         if state == "up":
             state = "behind" if name in self._standing.behind else state
             state = "cut" if name in self._cut else state
-        elif state == "frozen" and self._is_lost(name):
+        elif state == "frozen" and self.is_lost(name):
             state = "down"
         can = () if name in self.lost_elsewhere else CAN.get(state, ())
         has_cables = self._cgroups is not None or self._split is not None

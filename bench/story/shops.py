@@ -113,7 +113,8 @@ class Shop:
         has_primary = any(p.name == primary and p.state == "running" for p in parts)
         for part in () if has_primary else parts:
             if part.role in KEEPERS and part.state != "running":
-                is_paused = part.state == "paused"
+                is_lost = self._observer.is_lost(part.name)
+                is_paused = part.state == "paused" and not is_lost
                 await self._observer.act(
                     part.name, "resume" if is_paused else "restart"
                 )

@@ -7,7 +7,15 @@ import { openSource } from "./source.js";
 
 const REMEDIES = { down: "restart", frozen: "resume", cut: "join" };
 const STATES_AFTER = { kill: "down", cut: "cut" };
-const WORDS = { kill: "Kill", pause: "Freeze", cut: "Cut off", restart: "Start", resume: "Start", join: "Reconnect" };
+const WORDS = {
+  "machine-loss": "Power off",
+  kill: "Kill",
+  pause: "Freeze",
+  cut: "Cut off",
+  restart: "Start",
+  resume: "Start",
+  join: "Reconnect",
+};
 // What to say while a guess cannot be marked. See event.py for the outcomes.
 const VERDICTS = {
   waiting: "Watch the picture: the result will show in a moment.",
