@@ -67,14 +67,12 @@ def run(arguments: argparse.Namespace) -> int:
             f"{arguments.op} works only on a local network; `chandlery bench faults` "
             "lists the faults that the benchmark injects into centralized topologies"
         )
-    active_faults(directory)
+    rows = call_control(socket, "list", sampled=False)["components"]
+    # Trying the request here first makes a mistake in it a usage error.
+    active_faults(directory).after(arguments.op, request, [row["name"] for row in rows])
     answer = call_control(socket, arguments.op, **request)
     faults = LinkFaults(**answer["faults"])
-    stopped = {
-        row["name"]: row["state"]
-        for row in call_control(socket, "list", sampled=False)["components"]
-        if row["state"] != "running"
-    }
+    stopped = {r["name"]: r["state"] for r in rows if r["state"] in ("paused", "dead")}
     _wait_for_links(directory, faults, answer["routes"], set(stopped))
     if arguments.json:
         print_json({"op": arguments.op, "faults": faults.as_json()})
@@ -129,7 +127,7 @@ def _wait_for_links(
     from chandlery.node.networks.layout import read_network
     from chandlery.node.networks.membership import status_of
 
-    places = [place for place in read_network(directory) if place.name not in stopped]
+    places = [p for p in read_network(directory) if p.name in routes.keys() - stopped]
     names = {f"0x{place.address.hex()}": place.name for place in places}
 
     def is_settled(name: str, status: dict[str, Any] | None) -> bool:

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.common.documents import did_you_mean, write_file
-from chandlery.common.processes.children import ControlError
 from chandlery.node.networks.layout import NodePlace, node_number
 from chandlery.node.networks.relays import RelayMesh
 
@@ -28,9 +27,15 @@ the delay would act as a partition.
 """
 
 
+class InvalidRequest(ValueError):
+    """A request names an unknown node, or a fault that cannot exist."""
+
+    exit_code = 2
+
+
 @dataclass(frozen=True, slots=True)
 class LinkFaults:
-    """A description of the active faults. Its methods raise ControlError."""
+    """A description of the active faults. Its methods raise InvalidRequest."""
 
     partition: Sequence[Sequence[str]] = ()
     """The groups of nodes that cannot reach each other. Each node is in one of them."""
@@ -45,23 +50,34 @@ class LinkFaults:
         listed = [name for group in groups for name in group]
         check_names(listed, names)
         if twice := [name for name in names if listed.count(name) > 1]:
-            raise ControlError(f"{twice[0]} is listed twice")
+            raise InvalidRequest(f"{twice[0]} is listed twice")
         rest = [name for name in names if name not in listed]
         sides = [sorted(group, key=node_number) for group in (*groups, rest) if group]
         if len(sides) < 2:
-            raise ControlError("all nodes are in one group; leave at least one out")
+            raise InvalidRequest("all nodes are in one group; leave at least one out")
         return replace(self, partition=sides)
 
     def delayed(self, ms: int, nodes: Sequence[str]) -> "LinkFaults":
         """Set the delay of `nodes`, or of all nodes if none is given."""
         if not 0 <= ms <= MAX_DELAY_MS:
-            raise ControlError(f"the delay must be between 0 and {MAX_DELAY_MS} ms")
+            raise InvalidRequest(f"the delay must be between 0 and {MAX_DELAY_MS} ms")
         if not nodes:
             return replace(self, delay_ms=ms, node_delays_ms={})
         own = {**self.node_delays_ms, **dict.fromkeys(nodes, ms)}
         return replace(
             self, node_delays_ms={n: v for n, v in own.items() if v != self.delay_ms}
         )
+
+    def after(
+        self, op: str, request: Mapping[str, Any], names: Sequence[str]
+    ) -> "LinkFaults":
+        """Return the faults after a `partition`, `delay` or `heal` request."""
+        if op == "partition":
+            return self.partitioned(request["groups"], names)
+        if op == "delay":
+            check_names(request["nodes"], names)
+            return self.delayed(request["delay_ms"], request["nodes"])
+        return LinkFaults()
 
     def with_node(self, name: str, beside: str) -> "LinkFaults":
         """Put a node that is in no group into the group of the node `beside`."""
@@ -120,12 +136,14 @@ class LinkFaults:
 
 
 def check_names(given: Sequence[str], names: Sequence[str]) -> None:
-    """Raise ControlError unless each given name is one of a network's `names`."""
+    """Raise InvalidRequest unless each given name is one of a network's `names`."""
     for name in given:
         if name not in names:
             # Any other text could be a misplaced secret.
             shown = f" '{name}'" if name.isalnum() and len(name) <= 12 else " so named"
-            raise ControlError(f"there is no node{shown}; {did_you_mean(name, names)}")
+            raise InvalidRequest(
+                f"there is no node{shown}; {did_you_mean(name, names)}"
+            )
 
 
 class FaultRelays:

@@ -46,7 +46,7 @@ from chandlery.node.networks.layout import (
     described_places,
     read_network,
 )
-from chandlery.node.networks.link_faults import FaultRelays, LinkFaults, check_names
+from chandlery.node.networks.link_faults import FaultRelays, LinkFaults
 
 
 class ManagedProcess(Component):
@@ -185,13 +185,8 @@ class NetworkSupervisor(Supervisor):
     async def _change(self, op: str, request: dict[str, Any]) -> None:
         faults, names = self._faults, list(self._places)
         match op:
-            case "partition":
-                await self._apply(faults.partitioned(request["groups"], names))
-            case "delay":
-                check_names(request["nodes"], names)
-                await self._apply(faults.delayed(request["delay_ms"], request["nodes"]))
-            case "heal":
-                await self._apply(LinkFaults())
+            case "partition" | "delay" | "heal":
+                await self._apply(faults.after(op, request, names))
             case "add":
                 await self._add(request["component"], request["beside"])
             case "remove" if (name := request["component"]) in self._places:

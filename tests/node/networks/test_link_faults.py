@@ -5,10 +5,9 @@ from pathlib import Path
 import pytest
 
 from chandlery.common.commands import CommandError
-from chandlery.common.processes.children import ControlError
 from chandlery.node.cli.link_faults import read_delay, read_groups
 from chandlery.node.networks.layout import NodePlace
-from chandlery.node.networks.link_faults import FaultRelays, LinkFaults
+from chandlery.node.networks.link_faults import FaultRelays, InvalidRequest, LinkFaults
 from chandlery.node.primitives.types import Address
 from chandlery.node.transport.routes import RouteFile
 
@@ -33,7 +32,7 @@ def test_a_delay_is_in_milliseconds_unless_it_has_a_unit() -> None:
     for text in ("0.2", "-1", "0.5ms", "1e3", "nan", "node2", ""):
         with pytest.raises(CommandError, match="milliseconds"):
             read_delay(text)
-    with pytest.raises(ControlError, match="between 0 and 1000"):
+    with pytest.raises(InvalidRequest, match="between 0 and 1000"):
         LinkFaults().delayed(1_001, [])
 
 
@@ -49,7 +48,7 @@ def test_a_delay_is_in_milliseconds_unless_it_has_a_unit() -> None:
 def test_an_impossible_partition_is_refused(
     groups: list[list[str]], cause: str
 ) -> None:
-    with pytest.raises(ControlError, match=cause):
+    with pytest.raises(InvalidRequest, match=cause):
         LinkFaults().partitioned(groups, NAMES)
 
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from chandlery.common.installed import PYTHON_MODULE
-from chandlery.common.jsonrpc import call
+from chandlery.common.jsonrpc import RpcAnswerError, call
 from chandlery.common.node_urls import configured_url
 from chandlery.common.timing import wait_until
 from chandlery.node.config import load_config
@@ -65,7 +65,7 @@ class Network:
 
     def wait_for_blocks(self, *names: str) -> None:
         def lowest() -> int:
-            return min(self.status(name)["head"]["height"] for name in names)
+            return min(int(self.status(name)["head"]["height"]) for name in names)
 
         height = max(self.status(name)["head"]["height"] for name in names) + 2
         wait_until(lambda: lowest() >= height, "new blocks", DEADLINE_S)
@@ -91,6 +91,7 @@ def test_overlapping_faults_stay_in_force_and_guard_membership_changes(
     assert not (net.directory / "routes").exists()
     direct = load_config(net.directory / "node1").p2p.peers
 
+    assert "no node 'node9'" in net.run("fault NET delay 1 node9", code=2)
     net.run("fault NET delay 100ms node1")
     net.run("fault NET partition node3")
     faults = json.loads(net.run("network status NET --json"))["faults"]
@@ -177,3 +178,46 @@ def test_interrupted_changes_are_finished_or_undone_after_a_restart(
         logs.send_signal(signal.SIGINT)
         logs.communicate()
     assert logs.returncode == 0
+
+
+def test_followers_do_not_count_towards_the_quorum_at_startup(net: Network) -> None:
+    net.run("init NET --validators 1 --followers 1 --rpc-port 0 --p2p-port 0")
+    (net.directory / "node2/key.json").write_text("damaged")
+    said = net.run("network up NET", code=1)
+    assert "followers: node2" in said
+    assert "quorum" not in said
+    assert net.status("node1")["role"] == "validator"
+
+
+@pytest.mark.long
+def test_a_node_joins_a_network_that_has_pruned_its_first_blocks(net: Network) -> None:
+    net.up(
+        "validators = 1\nblock_time = 0.2\n"
+        "[nodes.all.storage]\narchive = false\nkeep_blocks = 512"
+    )
+
+    def is_pruned() -> bool:
+        try:
+            call(net.url("node1"), "eth_getBlockByNumber", "0x1", False)
+        except RpcAnswerError as error:
+            return "pruned" in str(error)
+        return False
+
+    wait_until(is_pruned, "pruning", 480, poll_s=2)
+    net.run("network add NET")
+    net.run("fault NET delay 1s")
+    net.wait_for_blocks("node1", "node2")
+
+
+def test_commands_take_a_directory_and_refuse_to_sign_for_another_chain(
+    net: Network,
+) -> None:
+    net.up(f'validators = 1\n[nodes.all.rpc]\ntoken = "{TOKEN}"')
+    net.run("init NET-other --validators 1 --rpc-port 0 --p2p-port 0")
+    for line in (
+        "shop deploy --network NET-other --rpc NET",
+        f"validators propose 0x{'12' * 20} --node NET-other/node1 --rpc NET/node1",
+    ):
+        assert "nothing was signed" in net.run(line, code=3)
+    net.run("shop deploy --network NET")
+    assert (net.directory / "node1/shop.json").exists()
