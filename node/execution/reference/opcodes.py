@@ -9,15 +9,17 @@ directly. Two py-evm bugs are fixed: CREATE and CREATE2 check the initcode size 
 py-evm supports no fork after Prague, so this module adds Osaka: the CLZ opcode, the
 P256VERIFY precompile, and MODEXP's new prices and limit (EIP-7823, 7883, 7939, 7951).
 
-Precompiles are slow in pure Python and cannot be interrupted. When an execution has a
-deadline, a precompile is therefore not started if its estimated time on a slow CPU
-would exceed the deadline. A block that the validators have already finalized has no
-deadline.
+The precompiles for elliptic curves are replaced by those of `bn254` and `bls12_381`.
+A precompile cannot be interrupted. When an execution has a deadline, a precompile is
+therefore not started if its estimated time on a slow CPU would exceed the deadline. A
+block that the validators have already finalized has no deadline. `python -m
+tools.precompile_cpu` measures the times.
 """
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache, lru_cache
+from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 from cryptography.exceptions import InvalidSignature
@@ -40,6 +42,7 @@ from eth.exceptions import (
     OutOfGas,
     VMError,
 )
+from eth.precompiles.blake2 import blake2b_fcompress
 from eth.precompiles.modexp import extract_lengths
 from eth.precompiles.modexp import modexp as py_evm_modexp
 from eth.vm import mnemonics
@@ -59,6 +62,7 @@ from eth.vm.opcode import _FastOpcode
 
 from chandlery.common.ethereum import eth_keys_backend
 from chandlery.node.chain.hardforks import Hardfork, Rules
+from chandlery.node.execution.reference import bls12_381, bn254
 from chandlery.node.execution.reference import opcodes as osaka
 from chandlery.node.execution.validation import PRAGUE
 from chandlery.node.primitives.types import Address
@@ -538,19 +542,50 @@ MODEXP = 0x05
 # worst case is Python's `pow` on 64-bit operands.
 MODEXP_GAS_S = 5e-7
 BLAKE2 = 0x09
-BLAKE2_ROUND_S = 8e-6
+BLAKE2_BYTES = 213
+# py-evm computes BLAKE2F in pure Python on platforms without the package blake2b-py.
+BLAKE2_ROUND_S = 5e-8 if find_spec("blake2b") else 8e-6
 SLOW_PRECOMPILES = {
     0x07: _Cost(96, 6_000, 0.01),  # multiplication on alt_bn128
-    0x08: _Cost(192, 34_000, 0.3),  # pairing on alt_bn128
-    0x0C: _Cost(160, 6_200, 0.03),  # multi-scalar multiplication on BLS12-381
-    0x0E: _Cost(288, 11_700, 0.12),
-    0x0F: _Cost(384, 32_600, 0.6),  # pairing on BLS12-381
+    0x08: _Cost(192, 34_000, 0.05),  # pairing on alt_bn128
+    0x0C: _Cost(160, 6_200, 0.001),  # multi-scalar multiplication on BLS12-381
+    0x0E: _Cost(288, 11_700, 0.002),
+    0x0F: _Cost(384, 32_600, 0.004),  # pairing on BLS12-381
+}
+
+
+def _blake2(frame: Any) -> None:
+    """Run BLAKE2F. Like geth, this reports missing gas before an invalid final flag."""
+    data = frame.msg.data
+    if len(data) == BLAKE2_BYTES and int.from_bytes(data[:4]) > frame.msg.gas:
+        raise OutOfGas("BLAKE2F")
+    blake2b_fcompress(frame)
+
+
+REPLACED = {
+    0x06: bn254.add,
+    0x07: bn254.multiply,
+    0x08: bn254.check_pairing,
+    BLAKE2: _blake2,
+    0x0A: bls12_381.evaluate_point,
+    0x0B: bls12_381.G1.add,
+    0x0C: bls12_381.G1.multiply,
+    0x0D: bls12_381.G2.add,
+    0x0E: bls12_381.G2.multiply,
+    0x0F: bls12_381.check_pairing,
+    0x10: bls12_381.G1.map,
+    0x11: bls12_381.G2.map,
 }
 
 
 def mended(precompiles: Precompiles) -> Precompiles:
-    """Return py-evm's precompiles with a corrected MODEXP and a faster ECRECOVER."""
+    """Return py-evm's precompiles with a corrected MODEXP, a faster ECRECOVER and the
+    replacements in REPLACED.
+    """
     eth_keys_backend.install()
+    precompiles = {
+        at: REPLACED.get(int.from_bytes(at), run) for at, run in precompiles.items()
+    }
     at = MODEXP.to_bytes(20, "big")
     modexp = precompiles[at]
 

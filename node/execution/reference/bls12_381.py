@@ -1,0 +1,187 @@
+"""The precompiles for the curve BLS12-381 (EIP-2537), and KZG point evaluation
+(EIP-4844), computed by the arkworks library.
+
+py-evm's versions take far more time than their gas pays for. They compute in pure
+Python, and its point evaluation loads the whole trusted setup on every call. Lengths
+and gas are checked in the same order as in the native executor, so that both report the
+same error.
+"""
+
+import hashlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from eth.exceptions import VMError
+from eth.precompiles.bls12_381 import constants
+from py_arkworks_bls12381 import GT, G1Point, G2Point, Scalar
+
+PRIME = int(
+    "1a0111ea397fe69a4b1ba7b6434bacd764774b84f38512bf"
+    "6730d2a0f6b0f6241eabfffeb153ffffb9feffffffffaaab",
+    16,
+)
+ORDER = 0x73EDA753299D7D483339D80809A1D80553BDA402FFFE5BFEFFFFFFFF00000001
+ELEMENT_BYTES, PADDED_BYTES, WORD_BYTES = 48, 64, 32
+PADDING = bytes(PADDED_BYTES - ELEMENT_BYTES)
+GAS_PAIRING, GAS_PER_PAIR = 37_700, 32_600
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """G1 or G2, with its precompiles and their gas costs."""
+
+    points: Any
+    """The library's class for the group's points."""
+    map_to_point: Callable[[bytes], Any]
+    point_bytes: int
+    add_gas: int
+    map_gas: int
+    multiply_gas: int
+    discounts: Sequence[int]
+    """The price of a multiplication in thousandths, by the number of points."""
+
+    def add(self, frame: Any) -> None:
+        """Add two points, which need not be in the subgroup. Raises VMError."""
+        frame.consume_gas(self.add_gas, "BLS12 addition")
+        data, size = _exactly(frame.msg.data, 2 * self.point_bytes), self.point_bytes
+        frame.output = self._encode(
+            self._decode(data[:size]) + self._decode(data[size:])
+        )
+
+    def multiply(self, frame: Any) -> None:
+        """Run a multi-scalar multiplication. Raises VMError."""
+        size = self.point_bytes
+        items = _items(frame.msg.data, size + WORD_BYTES)
+        discount = self.discounts[min(len(items), len(self.discounts)) - 1]
+        gas = len(items) * self.multiply_gas * discount // constants.MSM_MULTIPLIER
+        frame.consume_gas(gas, "BLS12 multiplication")
+        points = [self.decode_in_subgroup(item[:size]) for item in items]
+        scalars = [Scalar.from_be_bytes_mod_order(item[size:]) for item in items]
+        frame.output = self._encode(self.points.multiexp_unchecked(points, scalars))
+
+    def map(self, frame: Any) -> None:
+        """Map a field element to a point of the subgroup. Raises VMError."""
+        frame.consume_gas(self.map_gas, "BLS12 mapping")
+        element = _unpadded(_exactly(frame.msg.data, self.point_bytes // 2))
+        frame.output = self._encode(self.map_to_point(element))
+
+    def decode_in_subgroup(self, data: bytes) -> Any:
+        """Decode a point that must be in the subgroup. Raises VMError."""
+        point = self._decode(data)
+        if not point.is_in_subgroup():
+            raise VMError("the point is not in the subgroup")
+        return point
+
+    def _decode(self, data: bytes) -> Any:
+        if not any(data):
+            return self.points.identity()
+        try:
+            return self.points.from_xy_bytes_unchecked_be(_unpadded(data))
+        except ValueError:
+            raise VMError("the point is not on the curve") from None
+
+    def _encode(self, point: Any) -> bytes:
+        if point == self.points.identity():
+            return bytes(self.point_bytes)
+        elements = _items(point.to_xy_bytes_be(), ELEMENT_BYTES)
+        return b"".join(PADDING + element for element in elements)
+
+
+G1 = Group(
+    G1Point,
+    G1Point.map_from_fp_be,
+    2 * PADDED_BYTES,
+    constants.BLS12_G1_ADD_GAS,
+    constants.BLS12_MAP_FP_G1_GAS,
+    constants.BLS12_G1_MSM_GAS,
+    constants.G1_MSM_DISCOUNTS,
+)
+G2 = Group(
+    G2Point,
+    G2Point.map_from_fp2_be,
+    4 * PADDED_BYTES,
+    constants.BLS12_G2_ADD_GAS,
+    constants.BLS12_MAP_FP2_G2_GAS,
+    constants.BLS12_G2_MSM_GAS,
+    constants.G2_MSM_DISCOUNTS,
+)
+
+
+def check_pairing(frame: Any) -> None:
+    """Output 1 if the product of the pairings is 1, and otherwise 0. Raises VMError."""
+    size = G1.point_bytes
+    pairs = _items(frame.msg.data, size + G2.point_bytes)
+    frame.consume_gas(GAS_PAIRING + GAS_PER_PAIR * len(pairs), "BLS12 pairing")
+    firsts = [G1.decode_in_subgroup(pair[:size]) for pair in pairs]
+    seconds = [G2.decode_in_subgroup(pair[size:]) for pair in pairs]
+    frame.output = int(GT.pairing_check(firsts, seconds)).to_bytes(WORD_BYTES)
+
+
+def _exactly(data: bytes, size: int) -> bytes:
+    if len(data) != size:
+        raise VMError("invalid input length")
+    return data
+
+
+def _items(data: bytes, size: int) -> list[bytes]:
+    if not data or len(data) % size:
+        raise VMError("invalid input length")
+    return [data[at : at + size] for at in range(0, len(data), size)]
+
+
+def _unpadded(data: bytes) -> bytes:
+    elements = _items(data, PADDED_BYTES)
+    if any(int.from_bytes(element) >= PRIME for element in elements):
+        raise VMError("invalid field element")
+    return b"".join(element[len(PADDING) :] for element in elements)
+
+
+GAS_POINT_EVALUATION = 50_000
+POINT_EVALUATION_BYTES = 192
+KZG_VERSION = b"\x01"
+FIELD_ELEMENTS_PER_BLOB = 4_096
+SETUP_POINT = G2Point.from_compressed_bytes(
+    bytes.fromhex(
+        "b5bfd7dd8cdeb128843bc287230af38926187075cbfbefa81009a2ce615ac53d"
+        "2914e5870cb452d2afaaab24f3499f72185cbfee53492714734429b7b38608e2"
+        "3926c911cceceac9a36851477ba4c60b087041de621000edc98edada20c1def2"
+    )
+)
+"""KZG_SETUP_G2_MONOMIAL[1], the only point of Ethereum's trusted setup that is needed
+to verify a proof.
+"""
+
+
+def evaluate_point(frame: Any) -> None:
+    """Verify a KZG proof that a committed polynomial has the value y at z. Raises
+    VMError if the proof is invalid.
+
+    Source: `verify_kzg_proof_impl` in the consensus specification of Deneb.
+    """
+    frame.consume_gas(GAS_POINT_EVALUATION, "point evaluation")
+    data = _exactly(frame.msg.data, POINT_EVALUATION_BYTES)
+    versioned_hash, *words = _items(data[: 3 * WORD_BYTES], WORD_BYTES)
+    points = _items(data[3 * WORD_BYTES :], ELEMENT_BYTES)
+    if versioned_hash != KZG_VERSION + hashlib.sha256(points[0]).digest()[1:]:
+        raise VMError("mismatched versioned hash")
+    if any(int.from_bytes(word) >= ORDER for word in words):
+        raise VMError("invalid field element")
+    z, y = map(Scalar.from_be_bytes, words)
+    commitment, proof = map(_decompressed, points)
+    firsts = [commitment - G1Point() * y + proof * z, proof]
+    if not GT.pairing_check(firsts, [-G2Point(), SETUP_POINT]):
+        raise VMError("error verifying kzg proof")
+    frame.output = FIELD_ELEMENTS_PER_BLOB.to_bytes(WORD_BYTES) + ORDER.to_bytes(
+        WORD_BYTES
+    )
+
+
+def _decompressed(data: bytes) -> G1Point:
+    try:
+        point = G1Point.from_compressed_bytes(data)
+    except ValueError:
+        raise VMError("the point is not in the subgroup") from None
+    if point.to_compressed_bytes() != data:
+        raise VMError("the point is not encoded canonically")
+    return point

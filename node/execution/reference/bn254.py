@@ -1,0 +1,275 @@
+"""The precompiles for the curve BN254, also called alt_bn128 (EIP-196, 197 and 1108).
+
+py-evm computes them with py_ecc, whose pairing takes far more time than its gas pays
+for. No maintained Python package has a compiled version, so this module computes on
+plain integers. All inputs are public, so the code need not run in constant time.
+
+An element of Fp2 = Fp[i] is a pair (real, imaginary). An element of Fp12 is the list of
+its 12 coefficients in Fp[w], where w ** 6 = 9 + i. The point at infinity is None.
+"""
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+from eth.exceptions import VMError
+
+SEED = 4_965_661_367_192_848_881
+"""The parameter from which the curve's primes are derived."""
+PRIME = 36 * SEED**4 + 36 * SEED**3 + 24 * SEED**2 + 6 * SEED + 1
+ORDER = PRIME - 6 * SEED**2
+GAS_ADD, GAS_MULTIPLY, GAS_PAIRING, GAS_PER_PAIR = 150, 6_000, 45_000, 34_000
+WORD_BYTES, PAIR_BYTES = 32, 192
+
+Fp2 = tuple[int, int]
+Fp12 = list[int]
+G1 = tuple[int, int]
+G2 = tuple[Fp2, Fp2]
+XI = (9, 1)
+ONE = [1] + [0] * 11
+
+
+def add(frame: Any) -> None:
+    """Run ECADD. Raises VMError."""
+    frame.consume_gas(GAS_ADD, "ECADD")
+    x1, y1, x2, y2 = _words(frame.msg.data, 4)
+    frame.output = _encode(_add_g1(_g1(x1, y1), _g1(x2, y2)))
+
+
+def multiply(frame: Any) -> None:
+    """Run ECMUL. Raises VMError."""
+    frame.consume_gas(GAS_MULTIPLY, "ECMUL")
+    x, y, scalar = _words(frame.msg.data, 3)
+    frame.output = _encode(_multiply_g1(_g1(x, y), scalar % ORDER))
+
+
+def check_pairing(frame: Any) -> None:
+    """Run ECPAIRING, which outputs 1 if the product of the pairings is 1, and otherwise
+    0. Raises VMError.
+    """
+    data = frame.msg.data
+    frame.consume_gas(GAS_PAIRING + len(data) // PAIR_BYTES * GAS_PER_PAIR, "ECPAIRING")
+    if len(data) % PAIR_BYTES:
+        raise VMError("bad elliptic curve pairing size")
+    pairs = []
+    for at in range(0, len(data), PAIR_BYTES):
+        words = _words(data[at : at + PAIR_BYTES], 6)
+        first, second = _g1(*words[:2]), _g2(words[2:])
+        if first is not None and second is not None:
+            pairs.append((first, second))
+    is_one = not pairs or _is_one_after_final_exponentiation(_miller_loop(pairs))
+    frame.output = int(is_one).to_bytes(WORD_BYTES)
+
+
+def _words(data: bytes, count: int) -> list[int]:
+    size = count * WORD_BYTES
+    padded = bytes(data[:size]).ljust(size, b"\0")
+    starts = range(0, size, WORD_BYTES)
+    return [int.from_bytes(padded[at : at + WORD_BYTES]) for at in starts]
+
+
+def _encode(point: G1 | None) -> bytes:
+    x, y = point or (0, 0)
+    return x.to_bytes(WORD_BYTES) + y.to_bytes(WORD_BYTES)
+
+
+# -- G1: the points of y ** 2 = x ** 3 + 3 over Fp
+
+
+def _g1(x: int, y: int) -> G1 | None:
+    if not x and not y:
+        return None
+    if max(x, y) >= PRIME or (y * y - x**3 - 3) % PRIME:
+        raise VMError("the point is not on the curve")
+    return x, y
+
+
+def _add_g1(first: G1 | None, second: G1 | None) -> G1 | None:
+    if first is None or second is None:
+        return first or second
+    (x1, y1), (x2, y2) = first, second
+    if x1 == x2 and y1 != y2:
+        return None
+    rise, run = (3 * x1 * x1, 2 * y1) if x1 == x2 else (y2 - y1, x2 - x1)
+    slope = rise * pow(run, -1, PRIME) % PRIME
+    x = (slope * slope - x1 - x2) % PRIME
+    return x, (slope * (x1 - x) - y1) % PRIME
+
+
+def _multiply_g1(point: G1 | None, scalar: int) -> G1 | None:
+    """Double and add in Jacobian coordinates. The scalar must be below ORDER, so that
+    no addition meets equal or opposite points.
+    """
+    if point is None or not scalar:
+        return None
+    x, y, z = *point, 1
+    for bit in f"{scalar:b}"[1:]:
+        slope, yy = 3 * x * x % PRIME, y * y % PRIME
+        scaled, z = 4 * x * yy % PRIME, 2 * y * z % PRIME
+        x = (slope * slope - 2 * scaled) % PRIME
+        y = (slope * (scaled - x) - 8 * yy * yy) % PRIME
+        if bit == "1":
+            zz = z * z % PRIME
+            run, rise = (point[0] * zz - x) % PRIME, (point[1] * zz * z - y) % PRIME
+            square = run * run % PRIME
+            cube, scaled, z = square * run % PRIME, x * square % PRIME, z * run % PRIME
+            x = (rise * rise - cube - 2 * scaled) % PRIME
+            y = (rise * (scaled - x) - y * cube) % PRIME
+    inverse = pow(z, -1, PRIME)
+    return x * inverse**2 % PRIME, y * inverse**3 % PRIME
+
+
+# -- Fp2, and G2: a subgroup of the points of y ** 2 = x ** 3 + 3 / XI over Fp2
+
+
+def _times(a: Fp2, b: Fp2) -> Fp2:
+    return (a[0] * b[0] - a[1] * b[1]) % PRIME, (a[0] * b[1] + a[1] * b[0]) % PRIME
+
+
+def _minus(a: Fp2, b: Fp2) -> Fp2:
+    return (a[0] - b[0]) % PRIME, (a[1] - b[1]) % PRIME
+
+
+def _over(a: Fp2, b: Fp2) -> Fp2:
+    inverse = pow((b[0] * b[0] + b[1] * b[1]) % PRIME, -1, PRIME)
+    return _times(a, (b[0] * inverse % PRIME, -b[1] * inverse % PRIME))
+
+
+@cache
+def _frobenius_factor(degree: int) -> Fp2:
+    """Return (w ** degree) ** (PRIME - 1), which lies in Fp2."""
+    power = (1, 0)
+    for bit in f"{degree * (PRIME - 1) // 6:b}":
+        power = _times(power, power)
+        power = _times(power, XI) if bit == "1" else power
+    return power
+
+
+def _frobenius_term(a: Fp2, degree: int) -> Fp2:
+    """Return the coefficient of w ** degree in (a * w ** degree) ** PRIME."""
+    return _times((a[0], -a[1]), _frobenius_factor(degree))
+
+
+def _frobenius_g2(point: G2) -> G2:
+    return _frobenius_term(point[0], 2), _frobenius_term(point[1], 3)
+
+
+def _g2(words: Sequence[int]) -> G2 | None:
+    if not any(words):
+        return None
+    point = x, y = (words[1], words[0]), (words[3], words[2])
+    constant = _minus(_times(y, y), _times(_times(x, x), x))
+    if max(words) >= PRIME or _times(constant, XI) != (3, 0):
+        raise VMError("the point is not on the curve")
+    # The Frobenius map multiplies exactly the points of G2 by PRIME - ORDER. Source: El
+    # Housni, Guillevic and Piellard, "Co-factor clearing and subgroup membership
+    # testing on pairing-friendly curves".
+    if _multiply_g2(point, PRIME - ORDER) != _frobenius_g2(point):
+        raise VMError("the point is not in the subgroup")
+    return point
+
+
+def _slope_and_sum(first: G2, second: G2) -> tuple[Fp2, G2]:
+    """Return the slope of the line through two points, and their sum. The points must
+    not be opposite.
+    """
+    (x1, y1), (x2, y2) = first, second
+    if x1 == x2:
+        slope = _over(_times(x1, (3 * x1[0], 3 * x1[1])), (2 * y1[0], 2 * y1[1]))
+    else:
+        slope = _over(_minus(y2, y1), _minus(x2, x1))
+    x = _minus(_minus(_times(slope, slope), x1), x2)
+    return slope, (x, _minus(_times(slope, _minus(x1, x)), y1))
+
+
+def _add_g2(first: G2 | None, second: G2 | None) -> G2 | None:
+    if first is None or second is None:
+        return first or second
+    # The curve has an odd number of points, so no point is its own opposite.
+    if first[0] == second[0] and first[1] != second[1]:
+        return None
+    return _slope_and_sum(first, second)[1]
+
+
+def _multiply_g2(point: G2, scalar: int) -> G2 | None:
+    total = None
+    for bit in f"{scalar:b}":
+        total = _add_g2(total, total)
+        total = _add_g2(total, point) if bit == "1" else total
+    return total
+
+
+# -- Fp12 and the optimal ate pairing
+
+
+def _product(sparse: Fp12, other: Fp12) -> Fp12:
+    terms = [0] * 23
+    for shift, factor in enumerate(sparse):
+        if factor:
+            for degree, coefficient in enumerate(other, shift):
+                terms[degree] += factor * coefficient
+    for degree in range(22, 11, -1):  # w ** 12 = 18 * w ** 6 - 82
+        terms[degree - 6] += 18 * terms[degree]
+        terms[degree - 12] -= 82 * terms[degree]
+    return [term % PRIME for term in terms[:12]]
+
+
+def _embedded(terms: Sequence[Fp2]) -> Fp12:
+    """Convert the six coefficients of a polynomial in w over Fp2 to Fp12."""
+    return [(a - 9 * b) % PRIME for a, b in terms] + [b for _, b in terms]
+
+
+def _frobenius(value: Fp12) -> Fp12:
+    """Return value ** PRIME."""
+    terms = ((value[at] + 9 * value[at + 6], value[at + 6]) for at in range(6))
+    return _embedded([_frobenius_term(term, at) for at, term in enumerate(terms)])
+
+
+def _miller_step(value: Fp12, at: G1, total: G2, added: G2) -> tuple[Fp12, G2]:
+    """Multiply `value` by the line through `total` and `added`, evaluated at the point
+    `at`. Return the product and the sum of the two points.
+    """
+    slope, result = _slope_and_sum(total, added)
+    linear, cubic = (
+        _times(slope, (-at[0], 0)),
+        _minus(_times(slope, total[0]), total[1]),
+    )
+    line = _embedded([(at[1], 0), linear, (0, 0), cubic, (0, 0), (0, 0)])
+    return _product(line, value), result
+
+
+def _miller_loop(pairs: Sequence[tuple[G1, G2]]) -> Fp12:
+    value, totals = ONE, [second for _, second in pairs]
+    for bit in f"{6 * SEED + 2:b}"[1:]:
+        value = _product(value, value)
+        for at, (first, second) in enumerate(pairs):
+            value, totals[at] = _miller_step(value, first, totals[at], totals[at])
+            if bit == "1":
+                value, totals[at] = _miller_step(value, first, totals[at], second)
+    for (first, second), total in zip(pairs, totals, strict=True):
+        mapped = _frobenius_g2(second)
+        value, total = _miller_step(value, first, total, mapped)
+        x, y = _frobenius_g2(mapped)
+        value, _ = _miller_step(value, first, total, (x, _minus((0, 0), y)))
+    return value
+
+
+def _is_one_after_final_exponentiation(value: Fp12) -> bool:
+    """Return whether value ** ((PRIME ** 12 - 1) // ORDER) is 1.
+
+    That is so exactly if value ** ((PRIME ** 6 + 1) // ORDER) lies in Fp6, which means
+    that it has no odd powers of w. The larger factor of this exponent is written in
+    base PRIME, because the Frobenius map gives the powers of PRIME almost for free.
+    """
+    base = _product(_frobenius(_frobenius(value)), value)
+    exponent = (PRIME**4 - PRIME**2 + 1) // ORDER
+    digits = [exponent // PRIME**at % PRIME for at in range(4)]
+    subset_products = [ONE]
+    for _ in digits:
+        subset_products += [_product(known, base) for known in subset_products]
+        base = _frobenius(base)
+    power = ONE
+    for bit in reversed(range(PRIME.bit_length())):
+        subset = sum((digit >> bit & 1) << at for at, digit in enumerate(digits))
+        power = _product(subset_products[subset], _product(power, power))
+    return not any(power[1::2])
