@@ -39,7 +39,7 @@ from chandlery.node.devchain.blocks import (
     numbered,  # noqa: F401
 )
 from chandlery.node.devchain.clock import DevClock
-from chandlery.node.devchain.skipped import SkippedBlocks
+from chandlery.node.devchain.skipped import VISIBLE_HASHES, SkippedBlocks
 from chandlery.node.driver.heads import Topic
 from chandlery.node.driver.transactions import answers_of
 from chandlery.node.execution.dev import DevExecutor, RemoteFailed, is_marked
@@ -256,7 +256,15 @@ class MiningChain(Chain):
 
     def view(self, digest: Hash32) -> StateView:
         run = self.sealed.run_of(digest)
-        return self.executor.view(digest if run is None else run.parent.digest)
+        view = self.executor.view(digest if run is None else run.parent.digest)
+        number = self.number_of(digest)
+        found = None if number is None else self.made(number)
+        if found is not None and found.skipped is not None:
+            # The executor does not know the hashes of most skipped blocks.
+            number = found.header.number
+            blocks = map(self.made, range(number, number - VISIBLE_HASHES - 1, -1))
+            view.set_ancestors(number, [at.block.digest for at in blocks if at])
+        return view
 
     def heights_with_transactions(self, heights: range) -> list[int]:
         """Return the numbers of the blocks in `heights` that contain transactions."""

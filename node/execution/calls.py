@@ -85,16 +85,21 @@ class BaseView:
         self, call: Call, env: BlockEnv, overrides: Overrides, tracer: TracerConfig
     ) -> Any:
         """Return a call's trace in geth's format. Raises TraceError."""
-        result = self._edited(env, overrides).run(call, tracer)
-        if result.trace is None:
-            raise TraceError(result.error)
-        return result.trace
+        return trace_call(self._edited(env, overrides), call, tracer)
 
     def root(self, overrides: Overrides) -> Hash32:
         """Return the state root after applying the account overrides. An overridden
         account is removed if it ends up with no nonce, balance, code or storage.
         """
         return self._edited(NO_BLOCK, overrides).root()
+
+
+def trace_call(scratch: Scratch, call: Call, tracer: TracerConfig) -> Any:
+    """Run a call and return its trace in geth's format. Raises TraceError."""
+    result = scratch.run(call, tracer)
+    if result.trace is None:
+        raise TraceError(result.error)
+    return result.trace
 
 
 def timed_out(call: Call) -> CallResult:

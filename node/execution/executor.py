@@ -378,6 +378,13 @@ class StateView(Protocol):
 
     def proof(self, account: Address, slots: Sequence[int]) -> AccountProof: ...
 
+    def set_ancestors(self, number: int, digests: Sequence[Hash32]) -> None:
+        """Make this view stand for block `number`, an empty block that a development
+        chain added without executing it. `digests` are the hashes of that block and of
+        those before it, newest first, which the BLOCKHASH opcode then returns.
+        """
+        ...
+
     def scratch(self, env: BlockEnv) -> Scratch:
         """Return a writable copy of this state in the given block environment."""
         ...
@@ -419,10 +426,11 @@ class StateView(Protocol):
 class TracerConfig:
     """A tracer's name and its geth-style options.
 
-    `name` is "" (geth's default opcode-level tracer), "callTracer", TOUCH_TRACER or
-    ACCESS_TRACER. The last two are specific to chandlery. TOUCH_TRACER reports the old
-    and new values of every accessed account and slot, from which the output of
-    prestateTracer is computed. ACCESS_TRACER reports the EIP-2930 access list.
+    `name` is "" (geth's default opcode-level tracer), "callTracer", "4byteTracer",
+    "noopTracer", TOUCH_TRACER or ACCESS_TRACER. The last two are specific to chandlery.
+    TOUCH_TRACER reports the old and new values of every accessed account and slot, from
+    which the output of prestateTracer is computed. ACCESS_TRACER reports the EIP-2930
+    access list.
     """
 
     name: str = ""

@@ -46,6 +46,7 @@ from chandlery.node.execution.executor import (
     TxError,
     UnknownState,
 )
+from chandlery.node.execution.faults import Fault, frame_error, step_fields
 from chandlery.node.primitives.types import ZERO_HASH, Address, Hash32
 
 T = TypeVar("T")
@@ -253,6 +254,11 @@ class NativeView(BaseView):
     def _with_trie(self) -> Any:
         return self._rewound() if self._rewound else self._native
 
+    def set_ancestors(self, number: int, digests: Sequence[Hash32]) -> None:
+        # Older builds of the Rust package lack this method.
+        if hasattr(self._native, "with_ancestors"):
+            self._native = self._native.with_ancestors(number, list(digests))
+
     def export(self, cursor: bytes, leaves: int) -> Chunk:
         _require_snapshots()
         return Chunk(
@@ -331,7 +337,7 @@ class NativeView(BaseView):
             raise TraceError(str(error)) from error
         except chandlery_native.Invalid as error:
             raise BlockInvalid(str(error)) from error
-        return [json.loads(text) for text in texts]
+        return [_trace(text) for text in texts]
 
 
 class NativeScratch:
@@ -508,8 +514,22 @@ def _result(item: tuple[Any, ...]) -> CallResult:
         why,
         tuple((at, tuple(topics), data) for at, topics, data in logs),
         gas_spent,
-        None if trace is None else json.loads(trace),
+        None if trace is None else _trace(trace),
     )
+
+
+def _trace(text: str) -> Any:
+    """Parse a trace, and describe its failed steps and frames as geth does."""
+    return json.loads(text, object_hook=_describe_fault if '"fault"' in text else None)
+
+
+def _describe_fault(entry: dict[str, Any]) -> dict[str, Any]:
+    if "fault" not in entry:
+        return entry
+    fault = Fault.from_json(entry.pop("fault"))
+    if "op" in entry:
+        return entry | step_fields(fault, entry.get("refund", 0))
+    return entry | {"error": frame_error(fault)}
 
 
 def native_overrides(overrides: Overrides) -> list[tuple[Any, ...]]:

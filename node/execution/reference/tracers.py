@@ -1,20 +1,20 @@
 """Transaction tracers for the reference executor. They hook into every opcode.
 
-Each trace runs on its own EVM subclass, so execution without tracing has no overhead. A
-call that fails before its frame is created, because it is too deep or lacks funds, does
-not appear in the trace.
+Each trace runs on its own EVM subclass, so execution without tracing has no overhead.
+The errors and gas costs of failed instructions come from `node.execution.faults`.
 """
 
 import contextlib
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from eth._utils.address import generate_contract_address, generate_safe_contract_address
-from eth.exceptions import Halt, VMError
-from eth.vm.forks.prague.opcodes import PRAGUE_OPCODES
+from eth.constants import STACK_DEPTH_LIMIT
+from eth.exceptions import Halt, Revert, VMError
 
-from chandlery.node.chain.hardforks import Hardfork
+from chandlery.node.execution import faults
 from chandlery.node.execution.calls import revert_reason
 from chandlery.node.execution.executor import (
     ACCESS_TRACER,
@@ -28,11 +28,12 @@ from chandlery.node.execution.reference.blocks import (
     reason_of,
 )
 from chandlery.node.execution.reference.machine import (
+    RESERVED,
     ReferenceComputation,
     ReferenceState,
     TimeLimit,
 )
-from chandlery.node.execution.reference.opcodes import CLZ, Opcode
+from chandlery.node.execution.reference.opcodes import Opcode
 from chandlery.node.execution.validation import (
     DELEGATION_PREFIX,
     MAX_NONCE,
@@ -42,7 +43,7 @@ from chandlery.node.execution.validation import (
 from chandlery.node.primitives.secp256k1 import SignatureError
 from chandlery.node.primitives.types import Address, hex_data
 
-SLOAD, SSTORE, SELFDESTRUCT = 0x54, 0x55, 0xFF
+SLOAD, SSTORE, RETURN, SELFDESTRUCT = 0x54, 0x55, 0xF3, 0xFF
 CALLS = {0xF1: "CALL", 0xF2: "CALLCODE", 0xF4: "DELEGATECALL", 0xFA: "STATICCALL"}
 CREATES = {0xF0: "CREATE", 0xF5: "CREATE2"}
 # Opcodes that take an address from the top of the stack: BALANCE, EXTCODESIZE,
@@ -99,6 +100,78 @@ class PlainTracer:
 
 
 Step = Callable[[Any, int, Opcode], None]
+Snapshot = tuple[int, int, list[int], int, tuple[bool, int, int]]
+"""A frame's gas, stack size, topmost stack items and memory size, and the result of
+`_accessed`. Taking it is cheaper than building a `Fault` for every instruction.
+"""
+
+
+def _snapshot(frame: Any, opcode: int) -> Snapshot:
+    values = frame._stack.values
+    return (
+        frame._gas_meter.gas_remaining,
+        len(values),
+        values[-faults.MAX_OPERANDS :],
+        len(frame._memory._bytes),
+        _accessed(frame, opcode, values),
+    )
+
+
+def _accessed(frame: Any, opcode: int, values: list[int]) -> tuple[bool, int, int]:
+    """Return whether an opcode accesses a cold account or slot, and for SSTORE the
+    slot's original and current value.
+    """
+    state, at = frame.state, frame.msg.storage_address
+    if opcode in (SLOAD, SSTORE) and values:
+        slot = values[-1]
+        is_cold = not state.is_storage_warm(at, slot)
+        if opcode == SLOAD:
+            return is_cold, 0, 0
+        original = state.get_storage(at, slot, from_journal=False)
+        return is_cold, original, state.get_storage(at, slot)
+    if opcode in ADDRESS_OPCODES and values:
+        return not state.is_address_warm(_address(values[-1])), 0, 0
+    if opcode in CALLS and len(values) >= 2:
+        return not state.is_address_warm(_address(values[-2])), 0, 0
+    return False, 0, 0
+
+
+def _fault(frame: Any) -> faults.Fault:
+    """Describe the state before a frame's latest instruction."""
+    gas, stack_size, top, memory_bytes, (is_cold, original, current) = frame.latest
+    rules, operands = frame.state.execution_context.rules, tuple(reversed(top))
+    has_output = frame.current == RETURN and stack_size >= 2 and operands[1] > 0
+    first = frame._memory._bytes[operands[0] : operands[0] + 1] if has_output else b""
+    return faults.Fault(
+        opcode=frame.current,
+        gas=gas,
+        stack_size=stack_size,
+        operands=operands,
+        memory_bytes=memory_bytes,
+        is_static=frame.msg.is_static,
+        is_cold=is_cold,
+        original=original,
+        current=current,
+        returns_ef=first == RESERVED,
+        fork=rules.fork,
+        max_code_bytes=rules.max_code_bytes,
+        max_initcode_bytes=rules.max_initcode_bytes,
+    )
+
+
+def _flag(options: Mapping[str, Any], name: str, default: bool = False) -> bool:
+    """Return an optional boolean tracer option. Raises TraceError."""
+    value = options.get(name)
+    if value is not None and not isinstance(value, bool):
+        raise TraceError(f"tracer options: {name} is {value!r}, not true or false")
+    return default if value is None else value
+
+
+def _is_enabled(options: Mapping[str, Any], part: str) -> bool:
+    """Return whether a part that is off by default is requested. Older clients request
+    it with an option such as `disableMemory: false`.
+    """
+    return _flag(options, f"enable{part}", not _flag(options, f"disable{part}", True))
 
 
 def stepping(step: Step) -> type[ReferenceComputation]:
@@ -108,6 +181,18 @@ def stepping(step: Step) -> type[ReferenceComputation]:
 
     class SteppingComputation(ReferenceComputation):
         current: int | None = None
+        latest: Snapshot | None = None
+        """The state before the latest instruction, if the tracer records it."""
+        returned_gas = 0
+        """The gas that the latest call gave back, even if the call could not start."""
+
+        def __init__(self, *arguments: Any) -> None:
+            super().__init__(*arguments)
+            del self.return_gas
+
+        def return_gas(self, amount: int) -> None:
+            self.returned_gas = amount
+            self._gas_meter.return_gas(amount)
 
         def run(self) -> None:
             if not self.code.raw:
@@ -115,7 +200,7 @@ def stepping(step: Step) -> type[ReferenceComputation]:
             for opcode in self.code:
                 if time.monotonic() > self.state.deadline:
                     raise TimeLimit
-                self.current = opcode
+                self.current, self.returned_gas = opcode, 0
                 try:
                     step(self, opcode, self.opcodes[opcode])
                 except Halt:
@@ -125,8 +210,8 @@ def stepping(step: Step) -> type[ReferenceComputation]:
 
 
 MAX_STEPS = 500_000
-# Opcodes that geth names differently from py-evm.
-RENAMED = {0x20: "KECCAK256", 0x44: "DIFFICULTY"}
+RENAMED = {opcode: faults.INSTRUCTIONS[opcode].name for opcode in (0x20, 0x44)}
+"""The opcodes that geth names differently from py-evm."""
 
 
 class StructLogger(PlainTracer):
@@ -139,10 +224,11 @@ class StructLogger(PlainTracer):
 
     def __init__(self, options: Mapping[str, Any], budget: Budget) -> None:
         self._budget = budget
-        self._with_stack = not options.get("disableStack")
-        self._with_storage = not options.get("disableStorage")
-        self._with_memory = bool(options.get("enableMemory"))
-        self._with_return_data = bool(options.get("enableReturnData"))
+        self._with_stack = not _flag(options, "disableStack")
+        self._with_storage = not _flag(options, "disableStorage")
+        self._with_memory = _is_enabled(options, "Memory")
+        self._with_return_data = _is_enabled(options, "ReturnData")
+        self._refund = 0
         self._limit = int(options.get("limit") or 0)
         self._storage: dict[bytes, dict[str, str]] = {}
         self._steps: list[dict[str, Any]] = []
@@ -158,18 +244,27 @@ class StructLogger(PlainTracer):
         }
 
     def _step(self, frame: Any, opcode: int, execute: Opcode) -> None:
+        if not self._steps:
+            self._refund = frame.msg.refund
         entry = self._entry(frame, opcode)
-        gas = frame._gas_meter.gas_remaining
+        if entry is None:
+            execute(frame)
+            return
+        frame.latest = _snapshot(frame, opcode)
+        refund, own_refund = self._refund, frame._gas_meter.gas_refunded
         children = len(frame.children)
         try:
             execute(frame)
-        except VMError as error:
-            if entry is not None:
-                entry["error"] = reason_of(error)
+        except (Halt, Revert):
+            entry |= _cost_and_refund(frame, refund)
             raise
-        finally:
-            if entry is not None:
-                entry["gasCost"] = _cost(frame, gas, opcode, children)
+        except VMError:
+            entry |= faults.step_fields(_fault(frame), refund)
+            raise
+        refund += frame._gas_meter.gas_refunded - own_refund
+        entry |= _cost_and_refund(frame, refund)
+        if len(frame.children) == children or frame.children[-1].is_error:
+            self._refund = refund
 
     def _entry(self, frame: Any, opcode: int) -> dict[str, Any] | None:
         if self._limit and len(self._steps) >= self._limit:
@@ -179,7 +274,7 @@ class StructLogger(PlainTracer):
         values = frame._stack.values
         entry: dict[str, Any] = {
             "pc": frame.code.program_counter - 1,
-            "op": _name(opcode, frame.state.execution_context.rules.fork),
+            "op": faults.name_of(opcode, frame.state.execution_context.rules.fork),
             "gas": frame._gas_meter.gas_remaining,
             "gasCost": 0,
             "depth": frame.msg.depth + 1,
@@ -187,7 +282,7 @@ class StructLogger(PlainTracer):
         if self._with_stack:
             self._budget.take(len(values) * WORD_BYTES)
             entry["stack"] = [hex(value) for value in values]
-        if self._with_memory:
+        if self._with_memory and frame._memory._bytes:
             self._budget.take(len(frame._memory._bytes))
             entry["memory"] = _words(frame._memory._bytes)
         if self._with_return_data and frame.return_data:
@@ -208,33 +303,22 @@ class StructLogger(PlainTracer):
         entry["storage"] = dict(storage)
 
 
-def _cost(frame: Any, gas: int, opcode: int, children: int) -> int:
-    """Return an opcode's gas cost as geth reports it. The cost includes the gas that is
-    forwarded to a called contract, but not the gas that is forwarded to a contract
-    creation.
+def _cost_and_refund(frame: Any, refund: int) -> dict[str, int]:
+    """Return `gasCost` and `refund` of the step that a frame has just completed.
+
+    As in geth, the cost includes the gas that is forwarded to a called contract, but
+    not the gas that is forwarded to a contract creation.
     """
-    cost: int = gas - frame._gas_meter.gas_remaining
-    if len(frame.children) == children:
-        return cost
-    child = frame.children[-1]
-    cost += child.get_gas_remaining()
-    if opcode in CREATES:
-        cost -= child.msg.gas
-    return cost
+    cost = frame.latest[0] - frame._gas_meter.gas_remaining
+    if frame.current in CALLS:
+        cost += frame.returned_gas
+    elif frame.current in CREATES:
+        cost, _ = faults.charge(_fault(frame))
+    return {"gasCost": cost, "refund": refund} if refund else {"gasCost": cost}
 
 
 def _words(memory: bytearray) -> list[str]:
     return [f"0x{memory[at : at + 32].hex()}" for at in range(0, len(memory), 32)]
-
-
-def _name(opcode: int, fork: Hardfork) -> str:
-    if opcode == CLZ and fork >= Hardfork.OSAKA:
-        return "CLZ"
-    entry = PRAGUE_OPCODES.get(opcode)
-    if entry is None:
-        return "INVALID" if opcode == 0xFE else f"opcode 0x{opcode:x} not defined"
-    name = str(getattr(entry, "__wrapped__", entry).mnemonic)
-    return RENAMED.get(opcode, name)
 
 
 LOGS = range(0xA0, 0xA5)
@@ -250,18 +334,28 @@ class CallTracer(PlainTracer):
     """
 
     def __init__(
-        self, options: Mapping[str, Any], gas_limit: int, budget: Budget
+        self,
+        options: Mapping[str, Any],
+        gas_limit: int,
+        budget: Budget,
+        earlier_logs: int = 0,
     ) -> None:
         self._budget = budget
-        self._only_top = bool(options.get("onlyTopCall"))
-        self._with_logs = bool(options.get("withLog"))
+        self._only_top = _flag(options, "onlyTopCall")
+        self._with_logs = _flag(options, "withLog")
         self._gas_limit = gas_limit
         self._open: list[dict[str, Any]] = []
         self._root: dict[str, Any] = {}
+        self._logs = earlier_logs
+        """The number of logs in the block so far, without those of failed frames."""
+        self._logs_before: list[int] = []
         self.machine = _calling(self)
 
     def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
         """Return the call tree in geth's format."""
+        if not self._root:  # A creation at an occupied address never starts.
+            self.enter(outcome.frame.msg, None)
+            self.leave(outcome.frame, outcome.frame.msg)
         root = self._root
         root["gas"] = hex(self._gas_limit)
         root["gasUsed"] = hex(outcome.gas_used)
@@ -281,10 +375,11 @@ class CallTracer(PlainTracer):
         else:
             self._root = node
         self._open.append(node)
+        self._logs_before.append(self._logs)
 
     def leave(self, frame: Any, message: Any) -> None:
         """Record the end of a call frame. `frame` is None if it could not start."""
-        node = self._open.pop()
+        node, logs_before = self._open.pop(), self._logs_before.pop()
         if frame is None:
             return
         node["gasUsed"] = hex(message.gas - frame.get_gas_remaining())
@@ -295,8 +390,8 @@ class CallTracer(PlainTracer):
         if frame._error is not None:
             if message.is_create:
                 node.pop("to")
-            reason = reason_of(frame._error)
-            node["error"] = "execution reverted" if reason == "revert" else reason
+            node["error"] = _error_of(frame)
+            self._logs = logs_before
             words = revert_reason(output)
             if words:
                 node["revertReason"] = words
@@ -309,9 +404,16 @@ class CallTracer(PlainTracer):
         if self._with_logs:
             node = self._open[-1]
             position = len(node.get("calls", ()))
-            node.setdefault("logs", []).append(_log_node(entry, position))
+            node.setdefault("logs", []).append(_log_node(entry, self._logs, position))
+            self._logs += 1
 
-    def destruct(self, frame: Any, beneficiary: int) -> None:
+    def refuse(self, frame: Any) -> None:
+        """Record a call or creation that failed before its frame could start."""
+        node = _refused_node(frame)
+        self._budget.take(CALL_BYTES + len(node["input"]) // 2)
+        self._open[-1].setdefault("calls", []).append(node)
+
+    def destruct(self, frame: Any, beneficiary: int, balance: int) -> None:
         """Record a SELFDESTRUCT as a call that transfers the balance."""
         at = frame.msg.storage_address
         self._open[-1].setdefault("calls", []).append(
@@ -319,7 +421,7 @@ class CallTracer(PlainTracer):
                 "type": "SELFDESTRUCT",
                 "from": hex_data(at),
                 "to": f"0x{beneficiary & ADDRESS_MASK:040x}",
-                "value": hex(frame.state.get_balance(at)),
+                "value": hex(balance),
                 "gas": "0x0",
                 "gasUsed": "0x0",
                 "input": "0x",
@@ -333,14 +435,20 @@ def _calling(tracer: CallTracer) -> type[ReferenceComputation]:
     """
 
     def step(frame: Any, opcode: int, execute: Opcode) -> None:
-        values = frame._stack.values
-        if opcode in CALLS and len(values) >= 2:
-            frame.target = (values[-2] & ADDRESS_MASK).to_bytes(20, "big")
-        if opcode == SELFDESTRUCT and values and not frame.msg.is_static:
-            tracer.destruct(frame, values[-1])
-        execute(frame)
+        frame.latest = _snapshot(frame, opcode)
+        children, balance = len(frame.children), 0
+        if opcode == SELFDESTRUCT:
+            balance = frame.state.get_balance(frame.msg.storage_address)
+        try:
+            execute(frame)
+        except Halt:
+            if opcode == SELFDESTRUCT:
+                tracer.destruct(frame, _fault(frame).operands[0], balance)
+            raise
         if opcode in LOGS:
             tracer.log(frame._log_entries[-1])
+        elif (opcode in CALLS or opcode in CREATES) and len(frame.children) == children:
+            tracer.refuse(frame)
 
     base = stepping(step)
 
@@ -384,7 +492,8 @@ def _call_node(message: Any, parent: Any, opcode: int | None) -> dict[str, Any]:
         kind = CALLS.get(opcode) or CREATES[opcode]
     sender, target = message.sender, message.storage_address
     if kind in ("DELEGATECALL", "CALLCODE"):
-        sender, target = parent.msg.storage_address, parent.target
+        sender = parent.msg.storage_address
+        target = _address(_fault(parent).operands[1])
     node = {
         "type": kind,
         "from": hex_data(sender),
@@ -398,6 +507,56 @@ def _call_node(message: Any, parent: Any, opcode: int | None) -> dict[str, Any]:
     return node
 
 
+def _error_of(frame: Any) -> str:
+    """Return geth's error message for a failed frame."""
+    if isinstance(frame._error, Revert):
+        return "execution reverted"
+    if getattr(frame, "latest", None) is not None:
+        return faults.frame_error(_fault(frame))
+    at, state = frame.msg.code_address, frame.state
+    is_precompile = state.precompile_at.get(at, at) in state.precompiles
+    if is_precompile and type(frame._error) is VMError:
+        return "precompiled failed"
+    return reason_of(frame._error)
+
+
+def _refused_node(frame: Any) -> dict[str, Any]:
+    """Describe the call or creation that a frame's latest instruction failed to start.
+    py-evm creates no frame for it, but geth reports it.
+    """
+    fault, own = _fault(frame), frame.msg
+    kind, operands = faults.name_of(fault.opcode, fault.fork), fault.operands
+    offset, size = (operands[at] for at in faults.MEMORY_OPERANDS[kind][0])
+    node = {
+        "type": kind,
+        "from": hex_data(own.storage_address),
+        "gasUsed": "0x0",
+        "input": hex_data(bytes(frame._memory._bytes[offset : offset + size])),
+        "error": "insufficient balance for transfer",
+    }
+    if fault.opcode in CREATES:
+        node |= _refused_creation(frame, fault)
+    else:
+        node |= {"to": hex_data(_address(operands[1])), "gas": hex(frame.returned_gas)}
+        if kind != "STATICCALL":
+            node["value"] = hex(own.value if kind == "DELEGATECALL" else operands[2])
+    if own.depth >= STACK_DEPTH_LIMIT:
+        node["error"] = "max call depth exceeded"
+    return node
+
+
+def _refused_creation(frame: Any, fault: faults.Fault) -> dict[str, str]:
+    left, value = fault.gas - faults.charge(fault)[0], fault.operands[0]
+    fields = {"gas": hex(left - left // 64), "value": hex(value)}
+    creator = frame.msg.storage_address
+    if frame.state.get_balance(creator) < value:
+        return fields
+    used = left - frame._gas_meter.gas_remaining
+    if not used and frame.state.get_nonce(creator) >= MAX_NONCE:
+        return fields | {"error": "nonce uint64 overflow"}
+    return fields | {"error": "contract address collision", "gasUsed": hex(used)}
+
+
 def _forget_logs(node: dict[str, Any]) -> None:
     """Remove the logs of a failed frame and of all its subcalls."""
     node.pop("logs", None)
@@ -405,8 +564,8 @@ def _forget_logs(node: dict[str, Any]) -> None:
         _forget_logs(child)
 
 
-def _log_node(entry: Any, position: int) -> dict[str, Any]:
-    index, at, topics, data = entry
+def _log_node(entry: Any, index: int, position: int) -> dict[str, Any]:
+    _, at, topics, data = entry
     return {
         "address": hex_data(at),
         "topics": [f"0x{topic:064x}" for topic in topics],
@@ -414,6 +573,43 @@ def _log_node(entry: Any, position: int) -> dict[str, Any]:
         "index": hex(index),
         "position": hex(position),
     }
+
+
+SELECTOR_DIGITS = len("0x12345678")
+
+
+class SelectorTracer(CallTracer):
+    """geth's 4byteTracer, which counts calls by function selector and argument size.
+
+    Source: go-ethereum eth/tracers/native/4byte.go.
+    """
+
+    def answer(self, outcome: TransactionOutcome) -> dict[str, Any]:
+        """Return the counts as {"selector-size": count}, without precompiles."""
+        precompiles = set(map(hex_data, outcome.frame.state.precompiles))
+        counts: Counter[str] = Counter()
+        unseen = [super().answer(outcome)]
+        while unseen:
+            node = unseen.pop()
+            unseen += node.get("calls", ())
+            selector, rest = (
+                node["input"][:SELECTOR_DIGITS],
+                node["input"][SELECTOR_DIGITS:],
+            )
+            is_function = node["type"] in faults.CALLS and node["to"] not in precompiles
+            if is_function and len(selector) == SELECTOR_DIGITS:
+                counts[f"{selector}-{len(rest) // 2}"] += 1
+        return dict(counts)
+
+
+class NoopTracer(PlainTracer):
+    """geth's noopTracer, which records nothing."""
+
+    machine = ReferenceComputation
+
+    def answer(self, _: TransactionOutcome) -> dict[str, Any]:
+        """Return an empty object."""
+        return {}
 
 
 # Minimum number of stack items for a call opcode. With fewer items, the tracer does not
@@ -604,14 +800,21 @@ class AccessTracer:
         }
 
 
-def tracer_for(config: TracerConfig, gas_limit: int, budget: Budget) -> Tracer:
+def tracer_for(
+    config: TracerConfig, gas_limit: int, budget: Budget, earlier_logs: int = 0
+) -> Tracer:
     """Create a tracer by name. `gas_limit` is the transaction's gas limit. `budget`
-    limits the total size of all traces in one response. Raises TraceError.
+    limits the total size of all traces in one response. `earlier_logs` is the number of
+    logs that the block's earlier transactions emitted. Raises TraceError.
     """
     if config.name in ("", "structLogger"):
         return StructLogger(config.options, budget)
     if config.name == "callTracer":
-        return CallTracer(config.options, gas_limit, budget)
+        return CallTracer(config.options, gas_limit, budget, earlier_logs)
+    if config.name == "4byteTracer":
+        return SelectorTracer({}, gas_limit, budget)
+    if config.name == "noopTracer":
+        return NoopTracer()
     if config.name == TOUCH_TRACER:
         return TouchTracer(gas_limit)
     if config.name == ACCESS_TRACER:

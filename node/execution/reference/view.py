@@ -320,6 +320,12 @@ class ReferenceView(BaseView):
         self._chain_id = chain_id
         self._admit = admit
         self._build = build
+        self._ancestors: Mapping[int, Hash32] = {}
+
+    def set_ancestors(self, number: int, digests: Sequence[Hash32]) -> None:
+        self._head = replace(self._head, height=number, digest=digests[0])
+        ahead = self._store.number_ahead
+        self._ancestors = {number + ahead - at: one for at, one in enumerate(digests)}
 
     def balance(self, account: Address) -> int:
         """Return the account's balance in wei."""
@@ -390,18 +396,20 @@ class ReferenceView(BaseView):
         context = self._context(BlockEnv.of(decoded.header))
         execution = BlockExecution(self._world(), context, self._head.digest)
         execution.state.deadline = time.monotonic() + TRACE_TIME_S
-        answers, budget = [], Budget()
+        answers, budget, logs = [], Budget(), 0
         last = len(decoded.transactions) - 1 if only is None else only
         for at, raw in enumerate(decoded.transactions[: last + 1]):
             admitted = self._admit(raw)
             try:
                 if only not in (None, at):
-                    execution.run(raw, admitted)
+                    logs += len(execution.run(raw, admitted).logs)
                     continue
-                trace = tracer_for(tracer, admitted.tx.gas_limit, budget)
+                trace = tracer_for(tracer, admitted.tx.gas_limit, budget, logs)
                 execution.state.computation_class = trace.machine
                 trace.begin(execution.state, admitted)
-                answers.append(trace.answer(execution.run(raw, admitted)))
+                outcome = execution.run(raw, admitted)
+                answers.append(trace.answer(outcome))
+                logs += len(outcome.logs)
             except TimeLimit:
                 raise TraceError(
                     f"the trace took longer than {TRACE_TIME_S:g} s"
@@ -415,4 +423,14 @@ class ReferenceView(BaseView):
         return self._store.world(self._head.root)
 
     def _context(self, env: BlockEnv) -> BlockContext:
-        return context_of(env, self._chain_id, self._store, self._head.root)
+        context = context_of(env, self._chain_id, self._store, self._head.root)
+        stored, newest = context.ancestor, self._head.height + self._store.number_ahead
+
+        def ancestor(height: int) -> bytes:
+            # A call with an overridden block number must not see later blocks.
+            if height > newest:
+                return b""
+            return self._ancestors.get(height) or stored(height)
+
+        context.ancestor = ancestor
+        return context

@@ -21,6 +21,7 @@ from typing import Any
 from chandlery.node.chain.block import Block
 from chandlery.node.chain.hardforks import Hardfork, fork_at
 from chandlery.node.chain.transaction import decode_transaction
+from chandlery.node.execution.calls import trace_call
 from chandlery.node.execution.executor import (
     CALL_TIME_MS,
     TOUCH_TRACER,
@@ -28,6 +29,7 @@ from chandlery.node.execution.executor import (
     TracerConfig,
     UnknownState,
 )
+from chandlery.node.execution.replay import state_before
 from chandlery.node.execution.validation import intrinsic_gas
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.types import ZERO_HASH, Hash32
@@ -35,6 +37,7 @@ from chandlery.node.rpc.call_arguments import (
     P256VERIFY,
     PRECOMPILES,
     CallLimits,
+    PreparedCall,
     prepare,
 )
 from chandlery.node.rpc.chain import Chain
@@ -162,7 +165,11 @@ def is_empty(account: Mapping[str, str]) -> bool:
 REVERTED = "execution reverted"
 WORDS = {
     REVERTED: "Reverted",
+    "out of gas: write protection": "Mutable Call In Static Context",
     "out of gas": "Out of gas",
+    "gas uint64 overflow": "Out of gas",
+    "contract creation code storage out of gas": "Out of gas",
+    "max code size exceeded": "max code size exceeded",
     "invalid opcode": "Bad instruction",
     "invalid jump destination": "Bad jump destination",
     "stack underflow": "Stack underflow",
@@ -554,7 +561,8 @@ class TracingMethods:
 
     async def trace_call(self, raw: Any) -> Any:
         """Run a call and return its trace. Params: [call, block, {tracer, tracerConfig,
-        stateOverrides, blockOverrides}].
+        stateOverrides, blockOverrides, txIndex}]. The call runs after the block, or
+        with `txIndex` just before that transaction of the block.
         """
         params = Params(raw, 3)
         options = params.object(2, optional=True)
@@ -563,19 +571,44 @@ class TracingMethods:
             _object(options, "stateOverrides"),
             _object(options, "blockOverrides"),
         )
+        block_id, position = params.block(1), None
+        if options.get("txIndex") is not None:
+            position = await self._position(block_id, options["txIndex"])
+            block_id = BlockId(digest=position[0].digest)
         asked = await prepare(
-            self._chain, self._limits, params.object(0), params.block(1), overrides
+            self._chain, self._limits, params.object(0), block_id, overrides
         )
+        if position is not None:
+            parent = BlockId(digest=position[0].header.parent_hash)
+            asked = asked._replace(view=(await self._chain.state_at(parent))[1])
         try:
             answer = await self._chain.scan(
-                lambda: asked.view.trace_call(
-                    *asked.arguments, asked_of_executor(tracer)
-                )
+                lambda: _traced_call(asked, asked_of_executor(tracer), position)
             )
+        except (BlockInvalid, UnknownState) as error:
+            raise server_error(f"the block cannot be run again: {error}") from None
         except ValueError as error:
             raise server_error(str(error)) from None
-        _, env, _ = asked.arguments
-        return (await self._converted(tracer, [answer], env.number))[0]
+        return (await self._converted(tracer, [answer], asked.env.number))[0]
+
+    async def _position(self, block_id: BlockId, tx_index: Any) -> tuple[Block, int]:
+        """Return the block and the index that `txIndex` refers to. Raises RpcError."""
+        index = parse_quantity(tx_index, "txIndex")
+        if block_id.tag == "pending":
+            raise server_error("txIndex is not supported for the pending block")
+        found = await self._chain.head_at(block_id)
+        if found is None:
+            raise server_error(f"block {_shown(block_id)} not found")
+        block = found.block
+        if block.header.parent_hash == ZERO_HASH:
+            raise server_error("no transaction in genesis")
+        # As in geth, the index 0 is also valid in an empty block.
+        if index >= max(len(block.transactions), 1):
+            raise server_error(
+                f"transaction index {index} out of range for block "
+                f"{hex_data(block.digest)}"
+            )
+        return block, index
 
     async def _converted(
         self, tracer: TracerConfig, answers: Sequence[Any], height: int
@@ -590,6 +623,19 @@ class TracingMethods:
         return await self._chain.read_history(
             lambda: [answer_of(tracer, answer, fork) for answer in answers]
         )
+
+
+def _traced_call(
+    asked: PreparedCall, tracer: TracerConfig, position: tuple[Block, int] | None
+) -> Any:
+    """Trace a call. If it runs at a `position` inside a block, its view must be that of
+    the parent block.
+    """
+    if position is None:
+        return asked.view.trace_call(*asked.arguments, tracer)
+    scratch = state_before(asked.view, *position, asked.env)
+    scratch.edit(asked.overrides)
+    return trace_call(scratch, asked.call, tracer)
 
 
 def page_of(request: Mapping[str, Any]) -> slice:

@@ -112,7 +112,7 @@ class Pair:
             a = ours.trace_block(built.block, tracer)
             b = theirs.trace_block(built.block, tracer)
             for trace, other in zip(a, b, strict=True):
-                assert _plain(trace) == _plain(other)
+                assert trace == other
         self._compare_touched(built)
 
     def _compare_touched(self, built: BuiltBlock) -> None:
@@ -156,32 +156,6 @@ def _of(built: BuiltBlock) -> tuple[Any, ...]:
 
 def _answer(answer: Any) -> Any:
     return (answer.hash, answer.kind) if isinstance(answer, TxError) else answer
-
-
-def _plain(trace: Any) -> Any:
-    """Reduce a trace to what both executors must agree on: each step's position and
-    stack, and the successful calls. Their libraries report failures differently.
-    """
-    if isinstance(trace, list):
-        return [_plain(item) for item in trace if not _is_left_out(item)]
-    if not isinstance(trace, dict):
-        return trace
-    if "op" in trace:
-        return [trace[k] for k in ("op", "pc", "gas", "depth", "stack")]
-    kept = {key: _plain(value) for key, value in trace.items()}
-    if not kept.get("calls", True):
-        del kept["calls"]
-    if "error" in kept:
-        return {key: kept[key] for key in ("type", "from", "gas", "gasUsed", "input")}
-    return kept
-
-
-def _is_left_out(item: Any) -> bool:
-    if not isinstance(item, dict):
-        return False
-    if item.get("type") == "SELFDESTRUCT":
-        return True
-    return "type" in item and "error" in item
 
 
 def _call(result: Any) -> Any:

@@ -235,7 +235,11 @@ def test_the_licences_in_the_wheel_are_those_of_the_lock_file():
     assert licenses.digest_of_lock() in licenses.RESULT.read_text()
 
 
-SOURCES_BY_VERSION = {"0.2.0": "6c80731ace83ce69", "0.3.0": "5d88e92d7b585fb3"}
+SOURCES_BY_VERSION = {
+    "0.2.0": "6c80731ace83ce69",
+    "0.3.0": "5d88e92d7b585fb3",
+    "0.4.0": "26d0e8b9843226ce",
+}
 
 
 @pytest.mark.lint

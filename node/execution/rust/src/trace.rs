@@ -3,6 +3,7 @@
 
 mod access;
 mod calls;
+mod fault;
 mod revert;
 mod run;
 mod steps;
@@ -169,6 +170,8 @@ impl View {
             let ran = ran.map_err(|error| stopped(error, &wrong))?;
             if is_asked {
                 answers.push(asked.answer(tx, &ran, &mut db())?);
+            } else if let Asked::Calls(tracer) = &asked {
+                tracer.borrow_mut().skip_logs(ran.result.logs().len());
             }
             if only == Some(at) {
                 break;

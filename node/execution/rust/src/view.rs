@@ -69,6 +69,21 @@ impl View {
         Ok((built, Self { version: made.version, codes: codes.into(), ..self.clone() }))
     }
 
+    /// Returns a view of the same state as that of block `number`. `ancestors` are the
+    /// hashes of that block and of those before it, newest first.
+    pub fn with_ancestors(&self, number: u64, ancestors: Vec<B256>) -> Self {
+        let digest = ancestors.first().copied().unwrap_or_default();
+        let version = Version {
+            position: Position { number, digest, ancestors },
+            state: self.version.state.clone(),
+            extra_data: self.version.extra_data.clone(),
+            validators: self.version.validators.clone(),
+            change_count: 0,
+            replaced: Mutex::default(),
+        };
+        Self { version: Arc::new(version), ..self.clone() }
+    }
+
     /// Returns the fork rules for a call in the given block.
     pub fn fork(&self, env: &Env) -> Result<Fork, Fault> {
         self.checker.fork_at(&self.version.state, env.number)

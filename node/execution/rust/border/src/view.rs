@@ -155,6 +155,19 @@ impl View {
         Ok(output.map(|output| PyBytes::new(py, &output)))
     }
 
+    /// Returns a view of the same state as that of block `number`. `digests` are the
+    /// hashes of that block and of those before it, newest first.
+    fn with_ancestors(
+        &self,
+        number: u64,
+        digests: Vec<PyBackedBytes>,
+    ) -> PyResult<Self> {
+        let digests = digests.iter().map(|digest| hash32(digest));
+        Ok(Self::new(
+            self.inner.with_ancestors(number, digests.collect::<PyResult<_>>()?),
+        ))
+    }
+
     /// Builds a block like the executor's `build`, and also returns a view of the new
     /// state.
     fn build<'py>(

@@ -16,6 +16,7 @@ use revm::precompile::{PrecompileSpecId, Precompiles};
 use revm::primitives::hardfork::SpecId;
 use serde_json::{Map, Value, json};
 
+use super::fault::Snapshot;
 use super::revert::revert_reason;
 use super::run::{MAX_BYTES, TOO_LARGE, end, flag, reason};
 use crate::database::Context;
@@ -39,6 +40,10 @@ struct Frame {
     /// The number of calls that this frame has made so far.
     calls: usize,
     logs: Vec<Value>,
+    /// The number of logs in the block when this frame began.
+    logs_before: usize,
+    /// The state before this frame's latest instruction.
+    latest: Option<Snapshot>,
     selfdestruct: Option<Selfdestruct>,
 }
 
@@ -55,6 +60,7 @@ pub struct CallTracer {
     with_logs: bool,
     frames: Vec<Frame>,
     open: Vec<usize>,
+    /// The number of logs in the block so far, without those of failed frames.
     logs: usize,
     bytes: usize,
     /// The fork of the run.
@@ -74,9 +80,13 @@ impl CallTracer {
         })
     }
 
+    /// Counts the logs of an earlier transaction of the block that is not traced.
+    pub fn skip_logs(&mut self, count: usize) {
+        self.logs += count;
+    }
+
     /// Returns the call tree and resets the tracer for the request's next transaction.
     pub fn tree(&mut self, tx: &TxEnv, result: &ExecutionResult) -> Value {
-        self.logs = 0;
         let mut frames = std::mem::take(&mut self.frames);
         if self.only_top {
             frames.truncate(1);
@@ -143,6 +153,9 @@ impl CallTracer {
     fn leave(&mut self, ended: &InterpreterResult) -> Option<&mut Frame> {
         let frame = self.frames.get_mut(self.open.pop()?)?;
         self.bytes += ended.output.len();
+        if !ended.result.is_ok() {
+            self.logs = frame.logs_before;
+        }
         frame.result = ended.result;
         frame.gas_used = ended.gas.total_gas_spent();
         frame.output = ended.output.clone();
@@ -180,8 +193,12 @@ impl Frame {
         }
         if has_failed {
             show("error", reason(self.result).into());
-            if let Some(reason) = revert_reason(&self.output) {
-                show("revertReason", reason.into());
+            if self.result == InstructionResult::Revert {
+                if let Some(reason) = revert_reason(&self.output) {
+                    show("revertReason", reason.into());
+                }
+            } else if let Some(latest) = &self.latest {
+                show("fault", latest.to_json());
             }
         }
         shown
@@ -214,6 +231,9 @@ impl Tracer for CallTracer {
     fn step(&mut self, interpreter: &mut Interpreter, context: &mut Context<'_>) {
         if self.bytes > MAX_BYTES {
             return end(TOO_LARGE, interpreter, context);
+        }
+        if let Some(frame) = self.current() {
+            frame.latest = Some(Snapshot::of(interpreter, context));
         }
         if interpreter.bytecode.opcode() == SELFDESTRUCT
             && let Ok(beneficiary) = interpreter.stack.peek(0)
@@ -276,6 +296,8 @@ impl Tracer for CallTracer {
             result: InstructionResult::Stop,
             calls: 0,
             logs: Vec::new(),
+            logs_before: self.logs,
+            latest: None,
             selfdestruct: None,
         });
     }
@@ -301,6 +323,8 @@ impl Tracer for CallTracer {
             result: InstructionResult::Stop,
             calls: 0,
             logs: Vec::new(),
+            logs_before: self.logs,
+            latest: None,
             selfdestruct: None,
         });
     }

@@ -46,24 +46,28 @@ pub fn end(why: &str, interpreter: &mut Interpreter, context: &mut Context<'_>) 
     interpreter.halt_fatal();
 }
 
-/// Returns geth's error message for a failed frame or instruction.
-pub fn reason(result: InstructionResult) -> String {
+/// Returns the error message for a failed frame. If an instruction failed, Python adds
+/// geth's details to the message (see `fault.rs`).
+pub fn reason(result: InstructionResult) -> &'static str {
     use InstructionResult as Is;
-    let words = match result {
+    match result {
         Is::Revert => "execution reverted",
-        Is::OutOfGas | Is::PrecompileOOG => "out of gas",
-        Is::MemoryOOG => "out of gas: out of memory",
-        Is::MemoryLimitOOG => "out of gas: reach memory limit",
-        Is::InvalidOperandOOG => "out of gas: invalid operand",
-        Is::ReentrancySentryOOG => "out of gas: not enough gas for reentrancy sentry",
+        Is::OutOfGas
+        | Is::PrecompileOOG
+        | Is::MemoryOOG
+        | Is::MemoryLimitOOG
+        | Is::InvalidOperandOOG
+        | Is::ReentrancySentryOOG => "out of gas",
         Is::OutOfFunds => "insufficient balance for transfer",
         Is::CreateContractSizeLimit => "max code size exceeded",
         Is::CreateInitCodeSizeLimit => "max initcode size exceeded",
         Is::OpcodeNotFound | Is::NotActivated => "invalid opcode",
         Is::InvalidFEOpcode => "invalid opcode: INVALID",
         Is::StackUnderflow => "stack underflow",
-        Is::StackOverflow => "Out of stack",
-        Is::StateChangeDuringStaticCall => "write protection",
+        Is::StackOverflow => "stack limit reached",
+        Is::StateChangeDuringStaticCall | Is::CallNotAllowedInsideStatic => {
+            "write protection"
+        }
         Is::OutOfOffset => "return data out of bounds",
         Is::CreateContractStartingWithEF => "invalid code: must not begin with 0xef",
         Is::CreateCollision => "contract address collision",
@@ -71,9 +75,8 @@ pub fn reason(result: InstructionResult) -> String {
         Is::CallTooDeep => "max call depth exceeded",
         Is::InvalidJump => "invalid jump destination",
         Is::PrecompileError => "precompiled failed",
-        other => return format!("{other:?}"),
-    };
-    words.into()
+        _ => "execution failed",
+    }
 }
 
 /// Returns whether a run was aborted because its trace grew too large.

@@ -2,11 +2,11 @@
 //!
 //! Source: go-ethereum eth/tracers/logger/logger.go.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io::Write;
 
 use alloy_primitives::{Address, U256};
-use revm::Database;
+use revm::JournalEntry;
 use revm::bytecode::opcode::{
     CLZ, DUPN, EXCHANGE, OpCode, SLOAD, SLOTNUM, SSTORE, SWAPN,
 };
@@ -15,12 +15,14 @@ use revm::interpreter::interpreter_types::{
     InputsTr, Jumps, LegacyBytecode, LoopControl,
 };
 use revm::interpreter::{
-    CallInputs, CallOutcome, CreateInputs, CreateOutcome, Interpreter,
+    CallInputs, CallOutcome, CreateInputs, CreateOutcome, FrameInput, Interpreter,
+    InterpreterAction,
 };
 use revm::primitives::hardfork::SpecId;
 use serde_json::Value;
 
-use super::run::{MAX_BYTES, TOO_LARGE, TOO_LONG, end, flag, reason};
+use super::fault::{Snapshot, slot_values};
+use super::run::{MAX_BYTES, TOO_LARGE, TOO_LONG, end, flag};
 use crate::database::Context;
 use crate::json::{Object, write_data};
 use crate::watch::Tracer;
@@ -28,6 +30,8 @@ use crate::watch::Tracer;
 /// Maximum number of steps in one trace, as in the reference executor.
 const MAX_STEPS: usize = 500_000;
 const WORD_BYTES: usize = 32;
+/// The gas refund for an authorization by an existing account (EIP-7702).
+const AUTHORIZATION_REFUND: i64 = 12_500;
 /// Opcodes that revm can name but that do not exist in Prague.
 const LATER: [u8; 5] = [CLZ, SLOTNUM, DUPN, SWAPN, EXCHANGE];
 
@@ -49,9 +53,12 @@ pub struct StructLogger {
     out: Vec<u8>,
     /// The bytes of stack, memory and data logged so far.
     bytes: usize,
-    depth: usize,
-    /// The gas remaining before the current instruction, if that instruction is logged.
-    running: Option<u64>,
+    /// The transaction's refund counter.
+    refund: i64,
+    /// The refund counter at the start of each open frame.
+    frames: Vec<i64>,
+    /// The state before the current instruction, if that instruction is logged.
+    running: Option<Snapshot>,
     storage: HashMap<Address, BTreeMap<U256, U256>>,
 }
 
@@ -80,7 +87,8 @@ impl StructLogger {
             steps: 0,
             out: Vec::new(),
             bytes: 0,
-            depth: 0,
+            refund: 0,
+            frames: Vec::new(),
             running: None,
             storage: HashMap::new(),
         })
@@ -103,6 +111,15 @@ impl StructLogger {
         String::from_utf8(text).unwrap_or_default()
     }
 
+    fn enter(&mut self, context: &Context<'_>) {
+        let is_first = self.frames.is_empty();
+        self.frames.push(if is_first { initial_refund(context) } else { self.refund });
+    }
+
+    fn count_refund(&mut self, interpreter: &Interpreter) {
+        self.refund = self.frames.last().unwrap_or(&0) + interpreter.gas.refunded();
+    }
+
     fn write(&mut self, interpreter: &Interpreter, context: &mut Context<'_>) {
         let shown = &self.shown;
         let opcode = interpreter.bytecode.opcode();
@@ -118,7 +135,7 @@ impl StructLogger {
             None => step.text("op", format_args!("opcode {opcode:#x} not defined")),
         }
         step.plain("gas", interpreter.gas.remaining());
-        step.plain("depth", self.depth);
+        step.plain("depth", self.frames.len());
         if shown.has_stack {
             let stack = interpreter.stack.data();
             self.bytes += stack.len() * WORD_BYTES;
@@ -126,7 +143,7 @@ impl StructLogger {
                 let _ = write!(out, "\"{word:#x}\"");
             });
         }
-        if shown.has_memory {
+        if shown.has_memory && interpreter.memory.len() > 0 {
             let memory = interpreter.memory.context_memory();
             self.bytes += memory.len();
             step.list("memory", memory.chunks(WORD_BYTES), write_data);
@@ -164,18 +181,36 @@ fn used_slot(
         SSTORE => Some((slot, stack.peek(1).ok()?)),
         SLOAD => {
             let at = interpreter.input.target_address();
-            let journal = &mut context.journaled_state;
-            let account = journal.inner.state.get(&at)?;
-            let word = match account.storage.get(&slot) {
-                Some(held) => held.present_value,
-                None if account.is_created() => U256::ZERO,
-                // A database fault is reported when the instruction itself reads the
-                // slot.
-                None => journal.database.storage(at, slot).unwrap_or_default(),
-            };
-            Some((slot, word))
+            Some((slot, slot_values(context, at, slot).1))
         }
         _ => None,
+    }
+}
+
+/// Returns the refund for a transaction's authorizations. Before the first frame, only
+/// authorizations have changed any code.
+fn initial_refund(context: &Context<'_>) -> i64 {
+    let journal = &context.journaled_state.inner;
+    let mut changed = HashSet::from([context.tx.caller]);
+    let refunded = journal.journal.iter().filter(|entry| {
+        let JournalEntry::CodeChange { address, .. } = entry else {
+            return false;
+        };
+        let account = journal.state.get(address);
+        !changed.insert(*address)
+            || account.is_some_and(|account| !account.is_loaded_as_not_existing())
+    });
+    refunded.count() as i64 * AUTHORIZATION_REFUND
+}
+
+/// Returns the gas that the latest instruction passes to a contract creation. geth
+/// counts the gas that is passed to a call as a cost, but not this gas.
+fn gas_for_creation(interpreter: &mut Interpreter) -> u64 {
+    match interpreter.bytecode.action() {
+        Some(InterpreterAction::NewFrame(FrameInput::Create(inputs))) => {
+            inputs.gas_limit()
+        }
+        _ => 0,
     }
 }
 
@@ -201,35 +236,45 @@ impl Tracer for StructLogger {
         if self.bytes > MAX_BYTES {
             return end(TOO_LARGE, interpreter, context);
         }
-        self.running = Some(interpreter.gas.remaining());
+        self.count_refund(interpreter);
+        self.running = Some(Snapshot::of(interpreter, context));
     }
 
     fn step_end(&mut self, interpreter: &mut Interpreter, _: &mut Context<'_>) {
-        let Some(gas) = self.running.take() else {
+        let Some(before) = self.running.take() else {
             return;
         };
-        let mut step = Object::resume(&mut self.out);
-        step.plain("gasCost", gas.saturating_sub(interpreter.gas.remaining()));
         let result = interpreter.bytecode.instruction_result();
-        if let Some(halted) = result.filter(|result| result.is_halt()) {
-            step.text("error", reason(halted));
+        let has_failed = result.is_some_and(|result| result.is_halt());
+        if !has_failed {
+            self.count_refund(interpreter);
+        }
+        let left =
+            interpreter.gas.remaining().saturating_add(gas_for_creation(interpreter));
+        let mut step = Object::resume(&mut self.out);
+        step.plain("gasCost", before.gas.saturating_sub(left));
+        if self.refund != 0 {
+            step.plain("refund", self.refund);
+        }
+        if has_failed {
+            step.plain("fault", before.to_json());
         }
         step.end();
     }
 
-    fn call(&mut self, _: &CallInputs, _: &mut Context<'_>) {
-        self.depth += 1;
+    fn call(&mut self, _: &CallInputs, context: &mut Context<'_>) {
+        self.enter(context);
     }
 
     fn call_end(&mut self, _: &CallOutcome) {
-        self.depth -= 1;
+        self.frames.pop();
     }
 
-    fn create(&mut self, _: &CreateInputs, _: &mut Context<'_>) {
-        self.depth += 1;
+    fn create(&mut self, _: &CreateInputs, context: &mut Context<'_>) {
+        self.enter(context);
     }
 
     fn create_end(&mut self, _: &CreateOutcome) {
-        self.depth -= 1;
+        self.frames.pop();
     }
 }

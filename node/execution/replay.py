@@ -1,0 +1,78 @@
+"""The state in the middle of a block, for calls that are traced there."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from chandlery.node.chain.block import PARENT_BEACON_BLOCK_ROOT, Block, Header
+from chandlery.node.execution.executor import (
+    BEACON_ROOTS,
+    HISTORY,
+    TOUCH_TRACER,
+    AccountOverride,
+    BlockEnv,
+    Overrides,
+    Scratch,
+    StateView,
+    TracerConfig,
+)
+from chandlery.node.primitives.types import Address
+
+RING_SLOTS = 8_191
+"""The length of the ring buffers of the system contracts (EIP-2935 and EIP-4788)."""
+
+
+def state_before(parent: StateView, block: Block, index: int, env: BlockEnv) -> Scratch:
+    """Return a writable copy of the state just before transaction `index` of `block`.
+
+    `parent` is the state after the parent block. Calls on the copy see `env`, which may
+    differ from the block's own environment. The earlier transactions therefore run in
+    their real block, and only their changes are applied to the copy. Raises TraceError
+    and BlockInvalid.
+    """
+    earlier = Block(block.header, block.transactions[:index])
+    scratch = parent.scratch(env)
+    scratch.edit(_system_changes(parent, block.header))
+    for touched in parent.trace_block(earlier.encode(), TracerConfig(TOUCH_TRACER)):
+        scratch.edit(_changes(touched["accounts"]))
+    return scratch
+
+
+def _system_changes(parent: StateView, header: Header) -> Overrides:
+    """Return the changes of the system calls that precede a block's transactions."""
+    env = BlockEnv.of(header)
+    opened = parent.scratch(env)
+    opened.begin_block(env, header.parent_hash, PARENT_BEACON_BLOCK_ROOT)
+    ring = header.timestamp % RING_SLOTS
+    written = {
+        BEACON_ROOTS: (ring, ring + RING_SLOTS),
+        HISTORY: ((header.number - 1) % RING_SLOTS,),
+    }
+    return {
+        at: AccountOverride(state_diff={slot: opened.slot(at, slot) for slot in slots})
+        for at, slots in written.items()
+        if opened.code(at)
+    }
+
+
+def _changes(accounts: Mapping[str, Any]) -> Overrides:
+    """Convert one transaction's output of TOUCH_TRACER to state overrides."""
+    changes = {}
+    for name, entry in accounts.items():
+        at, before, after = bytes.fromhex(name[2:]), entry["before"], entry["after"]
+        slots = {
+            int(slot, 16): int(new, 16)
+            for slot, (old, new) in entry["slots"].items()
+            if old != new
+        }
+        if after is None:
+            if any(value not in ("0x", "0x0") for value in before.values()):
+                changes[Address(at)] = AccountOverride(0, 0, b"", state={})
+        elif after != before or slots:
+            has_new_code = after["code"] != before["code"]
+            changes[Address(at)] = AccountOverride(
+                balance=int(after["balance"], 16),
+                nonce=int(after["nonce"], 16),
+                code=bytes.fromhex(after["code"][2:]) if has_new_code else None,
+                state_diff=slots,
+            )
+    return changes
