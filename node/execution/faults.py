@@ -176,17 +176,17 @@ def name_of(opcode: int, fork: Hardfork) -> str:
 
 
 def step_fields(fault: Fault, refund: int) -> dict[str, Any]:
-    """Return `gasCost`, and `error` and `refund` if present, of a failed step in the
-    struct logger. `refund` is the refund counter before the step.
+    """Return `gasCost`, `error` and any `refund` of a failed step in the struct logger.
+    `refund` is the refund counter before the step.
 
-    geth logs a step after it has charged the gas. A step therefore has no `error` if it
-    fails later, as an invalid jump does.
+    geth logs a step once it has charged the gas, so it omits the error of a step that
+    fails later, such as an invalid jump. Here every failed step has its error.
     """
     cost, error = charge(fault)
     if error == OUT_OF_GAS and INSTRUCTIONS[fault.opcode].name == "SSTORE":
         refund += _store_refund(fault)
-    fields = {"error": error, "refund": refund}
-    return {"gasCost": cost, **{key: value for key, value in fields.items() if value}}
+    fields = {"gasCost": cost, "error": frame_error(fault)}
+    return fields | {"refund": refund} if refund else fields
 
 
 def frame_error(fault: Fault) -> str:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from chandlery.common.commands import CommandError
+from chandlery.common.node_urls import rpc_url
 from chandlery.node.cli import trace
 from chandlery.node.testing.chain import ChainCache, InProcessChain
 from tests.node.devchain.sources.test_solidity import BUILD_INFO, SET
@@ -138,8 +139,8 @@ def test_of_a_node_without_traces_it_says_which_one_to_ask() -> None:
 
 
 def test_the_help_does_not_show_a_default_url_that_holds_a_secret(monkeypatch):
-    monkeypatch.setattr(trace, "DEFAULT_URL", "https://node.example/secret-key")
+    monkeypatch.setenv("CHANDLERY_ENDPOINT", "https://node.example/secret-key")
     parser = argparse.ArgumentParser()
     trace.configure(parser)
-    assert parser.get_default("url").endswith("secret-key")
+    assert rpc_url(parser.get_default("url")).endswith("secret-key")
     assert "secret-key" not in parser.format_help()

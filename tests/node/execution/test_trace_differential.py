@@ -122,44 +122,46 @@ def calling(runtime: bytes, kind: str = "CALL", gas: int = 100_000) -> Scenario:
 
 
 FAILURES = {
-    # Each row has the scenario, the frame's error, the last step's gas cost, and
-    # whether that step shows the error.
+    # Each row has the scenario, the frame's error and the last step's gas cost.
     "value in a static call": (
         calling(call_to(UNUSED, value=1), "STATICCALL"),
-        *("out of gas: write protection", 100, True),
+        "out of gas: write protection",
+        100,
     ),
     "log in a static call": (
         calling(code(0, 0, "LOG0"), "STATICCALL"),
-        *("write protection", 375, False),
+        "write protection",
+        375,
     ),
-    "short stack": (calling(code(1, "SWAP2")), "stack underflow (1 <=> 3)", 3, True),
+    "short stack": (calling(code(1, "SWAP2")), "stack underflow (1 <=> 3)", 3),
     "full stack": (
         calling(code(0) * 1_025),
-        *("stack limit reached 1024 (1023)", 2, True),
+        "stack limit reached 1024 (1023)",
+        2,
     ),
-    "invalid opcode": (calling(b"\xfe"), "invalid opcode: INVALID", 0, False),
-    "invalid jump": (calling(code(0, "JUMP")), "invalid jump destination", 8, False),
-    "cold slot": (calling(code(0, "SLOAD"), gas=2_000), "out of gas", 2_100, True),
+    "invalid opcode": (calling(b"\xfe"), "invalid opcode: INVALID", 0),
+    "invalid jump": (calling(code(0, "JUMP")), "invalid jump destination", 8),
+    "cold slot": (calling(code(0, "SLOAD"), gas=2_000), "out of gas", 2_100),
     "cleared slot": (
         calling(code(0, 0, "SSTORE"), gas=4_000),
         "out of gas",
         5_000,
-        True,
     ),
     "sentry": (
         calling(code(0, 0, "SSTORE"), gas=2_300),
-        *("out of gas: not enough gas for reentrancy sentry", 0, True),
+        "out of gas: not enough gas for reentrancy sentry",
+        0,
     ),
-    "huge offset": (calling(code(2**64, "MLOAD")), "gas uint64 overflow", 3, True),
+    "huge offset": (calling(code(2**64, "MLOAD")), "gas uint64 overflow", 3),
 }
 
 
 @pytest.mark.parametrize("name", FAILURES)
 def test_a_failed_instruction_has_geths_error_and_gas_cost(both, name):
-    case, error, cost, is_shown = FAILURES[name]
+    case, error, cost = FAILURES[name]
     assert both.trace(case, CALL_TREE)["calls"][0]["error"] == error
     *_, last, _ = both.trace(case, STEPS)["structLogs"]
-    assert (last["gasCost"], last.get("error")) == (cost, error if is_shown else None)
+    assert (last["gasCost"], last["error"]) == (cost, error)
 
 
 def test_gas_cost_includes_gas_for_a_call_but_not_for_a_creation(both):
@@ -266,6 +268,9 @@ def trace_on_geth(geth: Web3, case: Scenario, tracer: TracerConfig) -> Any:
     return geth.provider.make_request("debug_traceCall", params)["result"]
 
 
+OMITTED_FROM_GETHS_STEPS = ("invalid", "write protection", "return data")
+
+
 def shorten_precompile_errors(frame: Any) -> None:
     """Replace geth's detailed errors of precompiles, which the executors lack."""
     error = frame.get("error", "out of gas")
@@ -284,4 +289,8 @@ def test_the_traces_are_those_of_geth(both, geth):
         for tracer in TRACERS:
             expected = trace_on_geth(geth, case, tracer)
             shorten_precompile_errors(expected)
-            assert_same(both.trace(case, tracer), expected, case)
+            found = both.trace(case, tracer)
+            for step in found.get("structLogs", ()):
+                if step.get("error", "").startswith(OMITTED_FROM_GETHS_STEPS):
+                    del step["error"]
+            assert_same(found, expected, case)
