@@ -151,7 +151,7 @@ def test_a_trace_of_a_thousand_frames_works_in_a_thread(chain):
     thread = threading.Thread(target=trace)
     thread.start()
     thread.join()
-    assert depths == [1_025]
+    assert depths == [1_026]  # The last call fails, because it is too deep.
 
 
 def test_overrides_lie_over_the_state(chain):

@@ -48,7 +48,7 @@ def test_calls_go_as_deep_as_the_evm_lets_them(chain, low_limit):
     steps = view.trace_call(call, env, {}, TracerConfig())["structLogs"]
     assert max(step["depth"] for step in steps) == DEPTH
     tree = view.trace_call(call, env, {}, TracerConfig("callTracer"))
-    assert depth_of(tree) == DEPTH
+    assert depth_of(tree) == DEPTH + 1  # The last call fails, because it is too deep.
     assert sys.getrecursionlimit() == low_limit
 
 
