@@ -258,7 +258,8 @@ def _run_arguments(parser: argparse.ArgumentParser) -> None:
         "--generators",
         type=int,
         metavar="N",
-        help="generate load from N local processes (default: from this process)",
+        help="generate load from N local processes (default: from this process; with a "
+        "load sweep on six cores or more, one process per three cores)",
     )
     parser.add_argument(
         "--workers",

@@ -48,6 +48,7 @@ from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.load.generator import calibrate
 from chandlery.bench.load.workers import (
     WorkerSettings,
+    default_generators,
     open_pool,
     restored_settings,
     worker_settings,
@@ -61,6 +62,7 @@ from chandlery.bench.results.folder import (
     machine_facts,
     package_versions,
     read_json,
+    usable_cores,
     write_json,
 )
 from chandlery.bench.runs import (
@@ -146,7 +148,7 @@ def run(arguments: argparse.Namespace) -> int:
         Path(arguments.out),
         seed,
         str(arguments.accounts),
-        crew,
+        crew or _default_workers(scenario),
         getattr(arguments, "beside", 0),
         # Only `chandlery compare` serves a web page with live progress. That command is
         # recognised by its --resume option.
@@ -156,6 +158,15 @@ def run(arguments: argparse.Namespace) -> int:
     folder = new_folder(request)
     work = run_all(request, terminal, folder)
     return measure_and_report(work, folder.path, arguments.json)
+
+
+def _default_workers(scenario: Scenario) -> WorkerSettings | None:
+    """Return the load generator processes for a run whose options name none. Only a
+    load sweep needs more than this process. Each generator serves one site.
+    """
+    count = min(default_generators(len(usable_cores())), scenario.customers)
+    count -= count % max(1, len(scenario.sites))
+    return WorkerSettings(count) if scenario.knee and count > 1 else None
 
 
 def with_cluster(request: "Request", terminal: Terminal) -> "Request":
