@@ -21,12 +21,11 @@ from chandlery.node.consensus.messages import (
 )
 from chandlery.node.driver.context import (
     TRANSFER_GAS,
-    Context,
     DriverSettings,
     reference_of,
 )
 from chandlery.node.driver.driver import Driver
-from chandlery.node.driver.fetching import MAX_ANSWER_MS, BoundBlock
+from chandlery.node.driver.fetching import MAX_ANSWER_MS
 from chandlery.node.driver.ports import WireMessage
 from chandlery.node.driver.signatures import FORWARDS_BURST
 from chandlery.node.execution.executor import Executed, ExecutionTimeout
@@ -314,22 +313,20 @@ def test_an_impossibly_long_list_is_neither_requested_nor_relayed(net: Net) -> N
     assert net.penalized() == {A}
 
 
-def test_no_size_limit_refuses_a_block_that_a_quorum_committed(
-    net: Net, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Earlier releases vote for a block with more transactions than a PROPOSAL can
-    list. Here D alone has a lower limit.
-    """
-
-    def excess(_: BoundBlock, context: Context) -> str:
-        return "too large" if context.ports.signer.address == D else ""
+def test_no_size_limit_refuses_a_block_that_a_quorum_committed(net: Net) -> None:
+    """Earlier releases vote for oversized blocks. Here D alone has a lower limit."""
 
     def change(sender: Address, to: Address, sent: WireMessage) -> WireMessage | None:
         return None if isinstance(sent, GetBlocks) else sent
 
-    monkeypatch.setattr(BoundBlock, "excess", excess)
-    net.run(change, lambda: net.reach(D, 1))
-    assert net.drivers[D].head.header.coinbase == A
+    async def scenario() -> None:
+        context = net.drivers[D].inbox.context
+        context.consensus = replace(context.consensus, max_block_bytes=1)
+        await net.drivers[A].submit([transfer(0, 0)])
+        await net.reach(D, 1)
+
+    net.run(change, scenario)
+    assert net.drivers[D].head.block.transactions == (transfer(0, 0),)
 
 
 @pytest.mark.parametrize("oldest", [1, 10**9], ids=["false height", "false pruning"])
