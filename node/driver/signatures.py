@@ -18,7 +18,6 @@ meets this condition, so a stopped node's directory can be moved freely.
 
 import asyncio
 import logging
-import math
 from collections.abc import Awaitable, Callable, Sequence
 
 from chandlery.common.timing import TokenBucket
@@ -149,7 +148,7 @@ class OwnSignatures:
             return True
         heights = {p: h for p, h in self._reported.items() if p in validators}
         # A validator that answered through a relay reports no height of its own.
-        lowest = min(heights.values(), default=math.inf)
+        lowest = min(heights.values(), default=self._context.height + 1)
         reached = sum(
             peer in validators and heights.get(peer, lowest) <= self._context.height
             for peer in self._answered
@@ -158,7 +157,7 @@ class OwnSignatures:
 
     def on_status(self, peer: Address, status: Status) -> None:
         """Record the lowest height that a peer reports, so a false one is not kept."""
-        if status.height < self._reported.get(peer, math.inf):
+        if peer not in self._reported or status.height < self._reported[peer]:
             self._reported[peer] = status.height
             self._on_answered(())
 
