@@ -6,7 +6,6 @@
 import shutil
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from shlex import quote
@@ -170,10 +169,12 @@ def _lacks_history(source: NodePlace) -> bool:
     url = configured_url(source.directory)
     if not int(call(url, "eth_blockNumber"), 16):
         return False
-    if not _config(source).storage.keep_blocks:
-        with suppress(RpcAnswerError):  # A node refuses requests for pruned blocks.
-            return call(url, "eth_getBlockByNumber", "0x1", False) is None
-    return True
+    try:
+        # Pruning keeps block 1 itself, but a query for its logs is refused.
+        call(url, "eth_getLogs", {"fromBlock": "0x1", "toBlock": "0x1"})
+    except RpcAnswerError:
+        return True
+    return _config(source).storage.keep_blocks > 0
 
 
 def _copy_state(source: NodePlace, node: Path) -> None:

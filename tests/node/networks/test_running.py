@@ -198,7 +198,7 @@ def test_a_node_joins_a_network_that_has_pruned_its_first_blocks(net: Network) -
 
     def is_pruned() -> bool:
         try:
-            call(net.url("node1"), "eth_getBlockByNumber", "0x1", False)
+            call(net.url("node1"), "eth_getLogs", {"fromBlock": "0x1"})
         except RpcAnswerError as error:
             return "pruned" in str(error)
         return False
