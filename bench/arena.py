@@ -76,7 +76,8 @@ async def run_arena(
     doors = [Door(Rate.read(folder.path).share) for _ in targets]
     are_open = asyncio.Event()
     async with AsyncExitStack() as stack:
-        await stack.enter_async_context(shown_live(folder.path, terminal))
+        page = await stack.enter_async_context(AsyncExitStack())
+        await page.enter_async_context(shown_live(folder.path, terminal))
         sessions: list[SteadySession] = []
         for name, door in zip(targets, doors, strict=True):
             terminal.prefix = f"{name}: "
@@ -97,6 +98,9 @@ async def run_arena(
             }
             write_json(folder.target(name) / "target.json", facts)
             sessions.append(session)
+        # Close the page before the shops, because its packet filters would delay their
+        # shutdown.
+        stack.push_async_callback(page.aclose)
         terminal.prefix = ""
         are_open.set()
         terminal.say("all are selling; Ctrl-C ends it")

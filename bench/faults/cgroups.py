@@ -254,8 +254,14 @@ class _Attached:
     way: PacketDirection
 
     def remove(self) -> None:
-        detach(self.cgroup, self.program, self.way)
-        os.close(self.program)
+        try:
+            detach(self.cgroup, self.program, self.way)
+        except KernelRefusal as error:
+            # The kernel has already detached the programs of a deleted cgroup.
+            if error.errno != errno.ENOENT:
+                raise
+        finally:
+            os.close(self.program)
 
 
 class Cgroups:

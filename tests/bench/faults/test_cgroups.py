@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -187,6 +188,17 @@ def test_nothing_is_left_behind() -> None:
         (folder / "a").mkdir()
     assert not folder.exists()
     assert CGROUP_SETTING not in os.environ
+
+
+def test_filters_can_be_closed_after_their_cgroup_was_deleted() -> None:
+    with Cgroups.claim() as owner:
+        (owner.folder / "a").mkdir()
+        page = Cgroups(owner.folder)
+        page.isolate("a")
+    time.sleep(1)  # The kernel releases the programs in the background.
+    descriptors = len(os.listdir("/proc/self/fd"))
+    page.close()
+    assert len(os.listdir("/proc/self/fd")) == descriptors - 3
 
 
 def test_a_component_without_a_cgroup_is_an_error_that_says_why() -> None:
