@@ -13,6 +13,7 @@ from chandlery.central_baseline.errors import UsageError
 from chandlery.common.documents import did_you_mean
 
 MAX_BALANCERS = 2
+MIN_POOL_SIZE = 4
 
 
 @dataclass(frozen=True)
@@ -25,6 +26,16 @@ class ServerSize:
     connections: int = 16
     # Size of each worker's connection pool for reads from the primary database.
     reading_connections: int = 8
+
+    def within(self, cores: float) -> "ServerSize":
+        """Return this size with smaller pools if `cores` is a fraction. A small server
+        cannot keep more connections busy, and opening them would overload it.
+        """
+        writing, reading = (
+            max(MIN_POOL_SIZE, math.ceil(size * min(1.0, cores)))
+            for size in (self.connections, self.reading_connections)
+        )
+        return replace(self, connections=writing, reading_connections=reading)
 
 
 @dataclass(frozen=True)

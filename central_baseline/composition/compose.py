@@ -118,7 +118,8 @@ def _sized(rung: Rung, settings: Settings, where: Addressing) -> Rung:
     largest = replace(rung, servers=most)
     if settings.cores is not None:
         largest = largest.with_allowance(settings.cores)
-        largest = replace(largest, proxy_threads=largest.web.workers)
+        web = largest.web.within(settings.cores)
+        largest = replace(largest, web=web, proxy_threads=web.workers)
     elif not where.spread:
         largest = largest.with_cores(len(os.sched_getaffinity(0)))
     elif rung.balanced:

@@ -176,8 +176,10 @@ async def read_changes(database: Readable) -> tuple[int, list[int]]:
     """Return the total number of session and role changes so far, and the ids of the
     most recently changed accounts.
     """
-    rows = await database.read("SELECT changes, changed_accounts FROM shop_state")
-    return rows[0]["changes"], rows[0]["changed_accounts"]
+    # The cast spares each new connection asyncpg's slow lookup of the type bigint[].
+    sql = "SELECT changes, changed_accounts::text[] FROM shop_state"
+    [row] = await database.read(sql)
+    return row["changes"], [*map(int, row["changed_accounts"])]
 
 
 async def close_session(database: Database, token: str) -> None:

@@ -36,8 +36,12 @@ SELECT catalogue_version, paused,
 FROM shop_state
 """
 NEWEST_ORDERS = 64
+# asyncpg knows text[], but looks up other array types with a slow query on each new
+# connection.
 _WITH_NEWEST_ORDERS = f"""
-SELECT *, ARRAY(SELECT id FROM orders ORDER BY id DESC LIMIT {NEWEST_ORDERS}) AS newest
+SELECT *,
+    ARRAY(SELECT id FROM orders ORDER BY id DESC LIMIT {NEWEST_ORDERS})::text[]
+    AS newest
 FROM ({_CATALOGUE}) AS catalogue
 """
 
@@ -86,7 +90,7 @@ async def read_with_orders(database: Readable) -> tuple[Catalogue, bool, list[in
     therefore already reflect the listed orders.
     """
     row = (await database.read(_WITH_NEWEST_ORDERS))[0]
-    return catalogue_of(row), row["paused"], row["newest"]
+    return catalogue_of(row), row["paused"], [*map(int, row["newest"])]
 
 
 @retried_on_conflict

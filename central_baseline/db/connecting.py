@@ -9,8 +9,7 @@ Source: PostgreSQL manual, "Specifying Multiple Hosts", `connect_timeout` and
 
 import os
 from contextlib import suppress
-from types import SimpleNamespace
-from typing import Any, ClassVar
+from typing import Any
 
 import asyncpg
 
@@ -24,30 +23,6 @@ _HOST_UNUSABLE = (
     asyncpg.ConnectionDoesNotExistError,
     asyncpg.TargetServerAttributeNotMatched,
 )
-# Object ids below this one belong to built-in types, and are the same on every server
-# (PostgreSQL manual, "System Catalog Initial Data", OID Assignment).
-FIRST_GENERATED_OID = 10_000
-
-
-class Connection(asyncpg.Connection):  # type: ignore[misc]
-    """A connection that shares descriptions of built-in types with the others.
-
-    asyncpg looks up array types such as `bigint[]` once per connection, with a query
-    that costs a new server process as much CPU time as dozens of orders. asyncpg has no
-    public way to declare an array type, so this class overrides a private method.
-    """
-
-    _described: ClassVar[dict[frozenset[int], list[Any]]] = {}
-
-    async def _introspect_types(self, typeoids: Any, timeout: float | None) -> Any:
-        wanted = frozenset(typeoids)
-        if wanted in self._described:
-            # A name tells asyncpg that its unnamed statement has not been replaced.
-            return self._described[wanted], SimpleNamespace(name="shared")
-        types, statement = await super()._introspect_types(typeoids, timeout)
-        if max(wanted) < FIRST_GENERATED_OID:
-            self._described[wanted] = types
-        return types, statement
 
 
 class Connector:
@@ -64,7 +39,6 @@ class Connector:
         """Return a new connection, or raise the error of the last host."""
         arguments = {"timeout": self._timeout_s, **dsn.driver_arguments()}
         arguments["statement_cache_size"] = statement_cache
-        arguments["connection_class"] = Connection
         default = os.environ.get("PGTARGETSESSIONATTRS")
         if dsn.options.get("target_session_attrs", default) == "prefer-standby":
             with suppress(*_HOST_UNUSABLE):

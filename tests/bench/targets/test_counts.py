@@ -130,6 +130,16 @@ def test_topology_on_a_large_machine_runs_a_worker_per_core(
     assert len(workers_of(composed(name, tmp_path))) == 16
 
 
+@pytest.mark.parametrize(
+    ("cores", "sizes"), [(0.1, (4, 4)), (0.5, (8, 4)), (2, (16, 8)), (None, (16, 8))]
+)
+def test_connection_pools_shrink_with_a_fractional_allowance(
+    cores: float | None, sizes: tuple[int, int], tmp_path: Path
+) -> None:
+    settings = workers_of(composed("single", tmp_path, cores))[0].settings
+    assert (settings.connections, settings.reading_connections) == sizes
+
+
 @pytest.mark.parametrize("name", RUNGS)
 @pytest.mark.parametrize("cores", [0.1, 1, 8])
 def test_database_accepts_every_pooled_connection(name: str, cores: float) -> None:

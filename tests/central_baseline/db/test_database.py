@@ -8,7 +8,6 @@ import asyncpg
 import pytest
 
 from chandlery.central_baseline.db import database as module
-from chandlery.central_baseline.db.connecting import Connector
 from chandlery.central_baseline.db.database import (
     Database,
     DatabaseUnavailable,
@@ -28,20 +27,6 @@ async def one(shop: Client) -> AsyncIterator[Database]:
     found = Database(superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]), 1, "test")
     yield found
     await found.close()
-
-
-@pytest.mark.parametrize("statement_cache", [0, 10])
-async def test_second_connection_decodes_arrays_without_a_type_lookup(
-    shop: Client, statement_cache: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    dsn = Dsn.parse(superuser_dsn(shop.rung.layout, shop.rung.admin["dsn"]))
-    for _ in range(2):
-        connection = await Connector(30).connect(dsn, statement_cache)
-        try:
-            assert await connection.fetchval("SELECT $1::bigint[]", [1, 2]) == [1, 2]
-        finally:
-            await connection.close()
-        monkeypatch.setattr(asyncpg.Connection, "_introspect_types", None)
 
 
 async def test_a_backend_that_dies_under_a_write_leaves_its_outcome_unknown(
