@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 from cryptography.hazmat.primitives.hashes import SHA256
 from py_arkworks_bls12381 import G1Point, G2Point
-from py_ecc import optimized_bn128
+from py_ecc.optimized_bn128 import optimized_curve
 
 from chandlery.node.chain.genesis import ConsensusConfig, make_genesis
 from chandlery.node.chain.hardforks import ForkAt, Hardfork
@@ -55,11 +55,11 @@ def _modexp(size: int, exponent: bytes) -> Case:
 
 
 def _bn254_cases() -> Iterator[Case]:
-    x, y = optimized_bn128.normalize(
-        optimized_bn128.multiply(optimized_bn128.G1, 3**99)
+    x, y = optimized_curve.normalize(
+        optimized_curve.multiply(optimized_curve.G1, 3**99)
     )
     point = words(x.n, y.n)
-    twisted = (each.coeffs[::-1] for each in optimized_bn128.G2[:2])
+    twisted = (each.coeffs[::-1] for each in optimized_curve.G2[:2])
     pair = point + words(*(int(part) for each in twisted for part in each))
     yield Case("bn254 add", 6, point + words(1, 2))
     yield Case("bn254 multiply", 7, point + words(2**253 - 1))
