@@ -152,6 +152,9 @@ class Snapshots:
             left = chain.head
             chain.clock.go_on_from(left.timestamp)
             chain.environment = replace(chain.environment, gas_limit=left.gas_limit)
+            if height == chain.first.height and chain.environment.next_base_fee is None:
+                fee = chain.first_environment.next_base_fee
+                chain.environment = replace(chain.environment, next_base_fee=fee)
             chain.fill_pool(chain.waiting)
 
     async def reset(self) -> None:

@@ -117,7 +117,7 @@ class Explainer:
         return self._fork < max(Hardfork)
 
     def _wants_steps(self, trace: Mapping[str, Any]) -> bool:
-        if self._needs_steps or (self._sources and has_failing_line(trace)):
+        if self._needs_steps or (self._sources and trace.get("error")):
             return True
         return self._is_outdated and has_invalid_opcode(trace)
 
@@ -170,7 +170,7 @@ class Explainer:
         `trace` is a function that re-executes the call with the given tracer.
         """
         tree, steps = await trace(CALL_TRACER), None
-        if self._wants_steps(tree):
+        if self._wants_steps(tree) and not has_burnt_much_gas(tree):
             with contextlib.suppress(RpcError):  # The opcode trace may be too long.
                 steps = await trace(PLAIN_STEPS)
         return self._explained(self._chain.head.digest, tree, steps)
@@ -199,11 +199,10 @@ class Explainer:
         return explain(self._sources, self._fork, trace, ran or (), code_of)
 
 
-def has_failing_line(trace: Mapping[str, Any]) -> bool:
-    """Return whether a call failed, and an opcode trace can show where."""
-    if str(trace.get("error")).startswith("out of gas"):
-        return int(trace["gasUsed"], 16) <= MAX_STEPPED_GAS
-    return bool(trace.get("error"))
+def has_burnt_much_gas(trace: Mapping[str, Any]) -> bool:
+    """Return whether a call ran out of so much gas that it may be an endless loop."""
+    is_out_of_gas = str(trace.get("error")).startswith("out of gas")
+    return is_out_of_gas and int(trace["gasUsed"], 16) > MAX_STEPPED_GAS
 
 
 def explain(

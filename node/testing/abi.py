@@ -9,7 +9,7 @@ comparisons.
 import re
 from collections import namedtuple
 from collections.abc import Mapping, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from operator import itemgetter
 from typing import Any, Self, TypeAlias, TypeGuard
 
@@ -25,6 +25,7 @@ AS_BYTES = {"string": "bytes", "function": "bytes24"}
 handled as bytes because a Solidity string need not be valid UTF-8.
 """
 MAX_SHOWN_CHARACTERS = 100
+MAX_CACHED_ADDRESSES = 10_000
 
 Account: TypeAlias = Any
 """An address as a hex string or 20 bytes, or an account or contract with `.address`."""
@@ -89,6 +90,11 @@ def address_of(account: Account) -> Address:
         raise ArgumentError(
             f"{shown(account)} is not an address, an account or a contract"
         )
+    return _checksummed(digits)
+
+
+@lru_cache(MAX_CACHED_ADDRESSES)
+def _checksummed(digits: str) -> Address:
     return Address(keccak.to_checksum_address(types.Address(bytes.fromhex(digits))))
 
 

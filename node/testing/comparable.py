@@ -38,7 +38,10 @@ def _compared(method: Callable[[int, Any], Any]) -> Callable[[int, Any], Any]:
     return compare
 
 
-def _number(text: str) -> int:
+def _number(text: str) -> int | str:
+    """Parse a number or an amount. Other text, such as "latest", is unchanged."""
+    if not text.strip().lstrip("+-.")[:1].isdigit():
+        return text
     wei = parse_amount(text)
     if wei is not None and wei.denominator == 1:
         return int(wei)
@@ -63,7 +66,7 @@ class Integer(int):
     """An int that can also be compared with an amount such as "1.5 ether".
 
     Sums, differences, products and quotients keep this ability. A comparison with a
-    string that is not a number raises TypeError.
+    malformed amount raises TypeError.
     """
 
     __slots__ = ()
@@ -81,23 +84,25 @@ class Integer(int):
 
 
 class Bytes(bytes):
-    """Bytes that also equal their hex string, in any letter case, with or without 0x.
+    """Bytes that also equal their hex string, their text and their big-endian number.
 
-    A comparison with other text or with an int raises TypeError.
+    A hex string may have any letter case, and need not begin with 0x. A comparison with
+    a malformed hex string raises TypeError.
     """
 
     __slots__ = ()
 
     def __eq__(self, other: object) -> bool:
-        if isinstance(other, str | int):
-            raw = parse_hex(other) if isinstance(other, str) else None
-            if raw is None:
-                raise TypeError(
-                    f"bytes cannot be compared with {other!r}: use bytes or a hex "
-                    "string"
-                )
-            other = raw
-        return bytes.__eq__(self, other)
+        if isinstance(other, int) and not isinstance(other, bool):
+            return bool(self) and int.from_bytes(self) == other
+        if not isinstance(other, str):
+            return bytes.__eq__(self, other)
+        raw = parse_hex(other)
+        if raw is None and other.startswith("0x"):
+            raise TypeError(f"bytes cannot be compared with {other!r}: invalid hex")
+        # Solidity pads the text in a bytes32 with zeros.
+        text = other.encode(errors="surrogateescape")
+        return bytes(self) in (raw, text, text.ljust(len(self) * bool(text), b"\0"))
 
     def __ne__(self, other: object) -> bool:
         return not self == other

@@ -19,7 +19,7 @@ from chandlery.node.devchain.output import (
     PLAIN_STEPS,
     Explained,
     explain,
-    has_failing_line,
+    has_burnt_much_gas,
 )
 from chandlery.node.devchain.sources.project import Sources
 from chandlery.node.devchain.transact import SPARE_GAS
@@ -139,7 +139,7 @@ class NetworkContracts(Deploying):
             return bytes(self.code_at(at))
 
         steps = []
-        if has_failing_line(trace):
+        if trace.get("error") and not has_burnt_much_gas(trace):
             with contextlib.suppress(DevChainError):  # The trace may be too long.
                 steps = run(PLAIN_STEPS.options)["structLogs"]
         return explain(self.sources, self._consensus.rules.fork, trace, steps, code_of)

@@ -41,7 +41,11 @@ from chandlery.node.devchain.sources.registry import (
 )
 from chandlery.node.devchain.sources.solc import compile_solidity, compilers
 from chandlery.node.devchain.sources.solidity import MAX_FILE_BYTES
-from chandlery.node.devchain.sources.source_map import Compiled, SourcesError
+from chandlery.node.devchain.sources.source_map import (
+    Compiled,
+    SourcesError,
+    find_source,
+)
 from chandlery.node.devchain.sources.vyper import compile_vyper
 from chandlery.node.primitives.keccak import keccak256
 
@@ -187,7 +191,17 @@ class Project:
             for made in compile_solidity(at, self.root)
             if made.path == at
         )
-        return _matching(built, "", own) or found
+        if compiled := _matching(built, "", own):
+            return compiled
+        # An older build of a file that has moved must not stand in for the new file.
+        if found and is_unbuilt and not any(map(self._is_checked, found)):
+            raise self._missing(path, own)
+        return found
+
+    def _is_checked(self, made: Compiled) -> bool:
+        """Return whether a build can be compared with its source, or is outdated."""
+        source = find_source(made.path, made.artifact or self.root)
+        return bool((source and made.has_hashes()) or self._changed(made))
 
     def _artifacts(
         self, path: str, own: str, tools: Sequence[BuildTool]

@@ -143,15 +143,17 @@ def test_a_failure_shows_each_call_with_its_arguments_and_line(project_chain, tm
         assert line in str(caught.value)
 
 
-def test_bytes_equal_their_hex_string_and_refuse_other_forms(make):
+def test_bytes_equal_every_form_of_their_value(make):
     root = "0x" + "ab" * 32
-    found = make(ECHO, function("f", "bytes32", "bytes32", "pure")).f(root)
+    echo = make(ECHO, function("f", "bytes32", "bytes32", "pure"))
+    found = echo.f(root)
     for same in (root, root.upper(), root[2:], bytes.fromhex(root[2:])):
         assert (found == same, same == found, found != same) == (True, True, False)
     assert found != "0x" + "cd" * 32
-    for other in (0, "text"):
-        with pytest.raises(TypeError, match="cannot be compared"):
-            assert found != other
+    assert found not in (0, "latest", "", None)
+    assert (echo.f(bytes(32)), echo.f(b"MKR".ljust(32, b"\0"))) == (0, "MKR")
+    with pytest.raises(TypeError, match="cannot be compared"):
+        assert found != "0x0"
 
 
 def test_amounts_are_accepted_as_integers_and_equal_the_result(project_chain, make):
@@ -159,6 +161,7 @@ def test_amounts_are_accepted_as_integers_and_equal_the_result(project_chain, ma
     one, less = echo.f(["1 ether", "-1.5 gwei"])
     assert (one, less) == (10**18, -1_500_000_000) == echo.f([one, less])
     assert one == "1 ether"
+    assert one not in ("latest", "", None)
     assert one * 3 - 10**18 == "2 ether" > one
     with pytest.raises(ArgumentError, match="whole number"):
         echo.f(["0.5 wei"])

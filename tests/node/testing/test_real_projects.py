@@ -176,6 +176,15 @@ def timelock(chain, pause):
     )
 
 
+def test_an_npm_artifact_is_linked_with_its_library(chain):
+    name = "NonfungibleTokenPositionDescriptor"
+    path = f"@uniswap/v3-periphery/artifacts/contracts/{name}.sol/{name}.json"
+    with chain.isolated():
+        descriptor = chain.deploy(path, ZERO, b"ETH".ljust(32, b"\0"))
+        assert descriptor.nativeCurrencyLabel() == "ETH"
+        assert chain.last_receipt.block_number == 2  # Block 1 has the library.
+
+
 SCENARIOS = (uniswap_swap, safe_transaction, proxy_upgrade, timelock)
 
 

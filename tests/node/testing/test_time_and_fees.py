@@ -137,3 +137,5 @@ def test_a_base_fee_of_zero_stays_zero_after_a_full_block(project_chain, make):
         make("fe", function("burn")).burn(gas=100_000)
     make(STOP, function("go")).go(sender=POOR)
     assert fee.get.call() == fee.get() == 0
+    project_chain.request("anvil_rollback", project_chain.last_receipt.block_number)
+    assert project_chain.request("eth_baseFee") == "0x0"

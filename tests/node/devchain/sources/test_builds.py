@@ -126,6 +126,20 @@ class TestWithoutACompiler:
         with pytest.raises(SourcesError, match=f"{edited} was changed"):
             project.find("Vault")
 
+    def test_outdated_output_is_also_refused_by_its_path(self, tmp_path):
+        write(tmp_path, {"Vault.sol": "contract Vault {}"})
+        write(tmp_path, {"Vault.json": OUTPUTS["combined"]})
+        make_newer(tmp_path / "Vault.sol")
+        with pytest.raises(SourcesError, match="was changed"):
+            Project(tmp_path).find("Vault.json")
+
+    def test_the_old_build_of_a_moved_source_is_refused(self, tmp_path):
+        old = OUTPUTS["hardhat"] | {"sourceName": "contracts/Vault.sol"}
+        write(tmp_path, {"old/Vault.json": old, "src/Vault.sol": "contract Vault {}"})
+        make_newer(tmp_path / "src/Vault.sol")
+        with pytest.raises(SourcesError, match=r"src/Vault\.sol is not compiled"):
+            Project(tmp_path).find("Vault")
+
     @pytest.mark.needs("git")
     def test_the_file_order_of_a_checkout_does_not_outdate_output(self, tmp_path):
         write(tmp_path, {"Vault.sol": "contract Vault {}", "Vault.json": CODE})
