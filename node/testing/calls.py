@@ -32,6 +32,7 @@ class Bound(NamedTuple):
     options: dict[str, Any]
     has_amount_text: bool = False
     """Whether an integer was given as text, such as "1 ether"."""
+    signature: str = ""
 
 
 def is_view(item: Mapping[str, Any]) -> bool:
@@ -62,7 +63,7 @@ def bind(
     most = max(len(bound.options) for bound in fitting)
     first, *others = (bound for bound in fitting if len(bound.options) == most)
     if others:
-        names = [AbiEntry.of(bound.item).signature for bound in (first, *others)]
+        names = [bound.signature for bound in (first, *others)]
         raise ArgumentError(
             f"{title}: the arguments fit {' and '.join(names)}; choose one, as in "
             f'contract["{names[0]}"](...)'
@@ -78,7 +79,8 @@ def _parameter_list(item: Mapping[str, Any]) -> str:
 def _bound(
     item: Mapping[str, Any], arguments: Sequence[Any], named: Mapping[str, Any]
 ) -> Bound:
-    inputs = AbiEntry.of(item).inputs
+    entry = AbiEntry.of(item)
+    inputs = entry.inputs
     keys = abi.keys_of(inputs)
     if len(arguments) > len(keys):
         raise ArgumentError(f"expected {len(keys)} arguments, got {len(arguments)}")
@@ -101,7 +103,8 @@ def _bound(
         )
     values = [*arguments, *(named[key] for key in unfilled)]
     encoded = abi.encode(inputs, values)
-    return Bound(item, encoded, options, any(map(abi.has_amount_text, inputs, values)))
+    has_text = any(map(abi.has_amount_text, inputs, values))
+    return Bound(item, encoded, options, has_text, entry.signature)
 
 
 def request_of(options: Mapping[str, Any], default_sender: str) -> dict[str, str]:

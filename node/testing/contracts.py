@@ -328,14 +328,14 @@ class Function:
             yield
         except Reverted as error:
             is_own = error.emitter is None or error.emitter == self._contract
-            if is_own and (is_interface(self._made) or not error.is_decoded_by_emitter):
+            is_better = is_interface(self._made) or not error.is_decoded_by_emitter
+            if is_own and is_better and not error.output.startswith(ERROR):
                 error.decode_with(Interface(self._contract.abi))
             raise
 
 
 def _calldata(bound: Bound) -> bytes:
-    signature = AbiEntry.of(bound.item).signature
-    return keccak256(signature.encode())[:SELECTOR_BYTES] + bound.arguments
+    return keccak256(bound.signature.encode())[:SELECTOR_BYTES] + bound.arguments
 
 
 def _interface(abi: Entries) -> Compiled:
