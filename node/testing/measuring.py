@@ -102,7 +102,10 @@ def functions_of(path: str, lines: Mapping[int, int]) -> Iterator[CoveredFunctio
 CREATION = "(deployment)"
 CALLS = ("CALL", "CALLCODE", "DELEGATECALL", "STATICCALL", "CREATE", "CREATE2")
 """The opcodes that start a subcall."""
-NOT_BEGUN = ("insufficient balance for transfer", "max call depth exceeded")
+NOT_BEGUN = (
+    *("insufficient balance for transfer", "max call depth exceeded"),
+    *("nonce uint64 overflow", "contract address collision"),
+)
 DELEGATION = bytes.fromhex("ef0100")
 
 Row = tuple[str, str, str]

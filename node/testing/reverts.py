@@ -17,6 +17,10 @@ REVERTED = 3
 SYNONYMS = {
     ESTIMATE_FAILED: "out of gas",
     "Out of stack": "stack limit reached",
+    "gas uint64 overflow": "out of gas",
+    "contract creation code storage out of gas": "out of gas",
+    "out of gas: write protection": "write protection",
+    "precompiled failed": "execution failed",
 }
 """Maps alternative wordings of EVM failures to the standard wording in HALTS. Gas
 estimates and traces use the alternative wordings.
@@ -44,7 +48,7 @@ def halt_of(message: str) -> str:
     """Return the kind of EVM failure that an error message reports, such as "out of
     gas". Return "" if it matches no entry of HALTS.
     """
-    known = {halt: halt for halt in HALTS} | SYNONYMS
+    known = SYNONYMS | {halt: halt for halt in HALTS}
     return next((halt for at, halt in known.items() if message.startswith(at)), "")
 
 
