@@ -44,6 +44,8 @@ from tests.node.execution.test_state_vectors import run
 native = pytest.importorskip(
     "chandlery_native", reason="the native executor is not installed"
 )
+# Import it now: it sets the recursion limit, which Hypothesis forbids in an example.
+pytest.importorskip("chandlery.node.execution.native")
 
 HEIGHT = 3
 MODEXP = 5
