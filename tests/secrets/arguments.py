@@ -23,14 +23,14 @@ FILES = {
     *("bench run scenario", "bench cost --prices", "bench reproduce manifest"),
     *("compare --scenario", "trace --sources", "gateway --trust"),
     *("join --key", "dev --state", "dev --load-state"),
-    *("restore file", "join --snapshot"),
+    *("restore file", "join --snapshot", "init --config", "init --load-state"),
 }
 # These arguments name a directory whose files are read.
 FOLDERS = {
     *("start directory", "recover directory", "network status directory"),
     *("network down directory", "fault directory", "validators propose --node"),
     *("shop deploy --network", "shop receipt --network", "bench sustained directory"),
-    "shop page --network",
+    *("shop page --network", "network add directory", "network logs directory"),
     *("bench diff a", "bench diff b", "bench gate folder", "bench gate --against"),
     *("bench publish folder", "bench report folder", "compare --resume"),
     *(f"central {verb} --dir" for verb in ("up", "down", "status", "switchover")),
@@ -74,6 +74,7 @@ TEXTS = {
     *("changes propose --at", "genesis continue --without"),
     *("verify --continued", "gateway --continued", "dev --fork-transaction-hash"),
     *("snapshot --endpoint", "snapshot --blocks", "peers remove line"),
+    *("init --fund", "init --hardfork", "init --mnemonic", "fault delay delay"),
 }
 # These arguments are handled by the same code as one above.
 VERBS = ("vote", "remove", "retract", "accept", "leave", "drop")
@@ -85,6 +86,12 @@ ALIKE = {
     *(f"changes {verb} --rpc" for verb in ("propose", "vote", "withdraw")),
     *(f"changes {verb} --node" for verb in ("propose", "vote", "withdraw")),
     *("changes list url", "bench reproduce --scenario"),
+    *(f"{words} --rpc" for words in ("status", "doctor")),
+    *(f"{words} list --rpc" for words in ("validators", "changes")),
+    *(f"network up --{name}" for name in ("config", "load-state", "fund")),
+    *("network up --hardfork", "network up --mnemonic", "network remove directory"),
+    *("network add name", "network remove name", "network logs names"),
+    *("fault partition groups", "fault delay nodes"),
     *(f"fault {verb} component" for verb in ("pause", "resume", "restart")),
     *(f"central {verb} rung" for verb in ("status", "switchover", "restart", "bench")),
     *(
@@ -178,6 +185,12 @@ LINES = {
     "restore directory": "restore {} made.snapshot",
     "restore file": "restore nowhere {}",
     "join --snapshot": f"{JOIN} --snapshot {{}}",
+    **{
+        f"init --{name}": f"init made --rpc-port 0 --p2p-port 0 --{name} {{}}"
+        for name in ("config", "load-state", "fund", "hardfork", "mnemonic")
+    },
+    "network logs directory": "network logs {} --no-follow",
+    "fault delay delay": "fault nowhere delay {}",
     "fault directory": "fault {} kill node1",
     "fault kill component": "fault nowhere kill {}",
     "validators propose address": "validators propose {} --node node",
