@@ -76,6 +76,8 @@ from chandlery.node.txpool.queues import Dropped, DropReason, PoolLimits
 T = TypeVar("T")
 
 PERIOD_S = 0.5
+START_ATTEMPTS = 3
+"""Number of attempts to verify a first block, because a busy node may time out."""
 THREADS = 16
 STATES = 8
 """Maximum number of blocks whose state is cached. The oldest is evicted first."""
@@ -128,10 +130,12 @@ class Gateway:
         """
         chain = ProvenChain(genesis, Nodes(urls))
         try:
-            await asyncio.to_thread(chain.follow)
+            for _ in range(START_ATTEMPTS):
+                if await asyncio.to_thread(chain.follow):
+                    break
             if chain.unaccepted:
                 raise RemoteFailed(chain.unaccepted)
-            if not await asyncio.to_thread(chain.is_shown):
+            if not chain.head.number and not await asyncio.to_thread(chain.is_shown):
                 raise RemoteFailed(
                     "no node serves a block that the validators of this genesis "
                     "signed: is it the right genesis file, and are the nodes running?"

@@ -71,6 +71,7 @@ class Nodes:
         """
         reason = "no node gives an answer that can be verified"
         unaccepted = pruned = None
+        failures: list[str] = []
         for client in tuple(self._order):
             try:
                 return prove(partial(_told, client))
@@ -79,6 +80,7 @@ class Nodes:
             except HistoryPruned as error:
                 pruned = error
             except RemoteFailed as error:
+                failures.append(str(error))
                 self._demote(client, str(error))
             except NotAccepted as error:
                 unaccepted = error
@@ -86,6 +88,8 @@ class Nodes:
             except BAD_RESPONSE_ERRORS as error:
                 log.error("%s sent a false response: %s", client.shown, error)
                 self._demote(client, "")
+        if len(failures) == len(self._order):
+            reason = f"{reason}: {failures[0]}"
         if pruned and not unaccepted:
             raise pruned
         raise RemoteFailed(str(unaccepted or reason)) from unaccepted

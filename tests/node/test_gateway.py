@@ -36,9 +36,14 @@ class MadeNode:
         self.url = ""
         self.asked: set[str] = set()
         self.withheld: set[str] = set()
+        self.outages = 0
+        """The number of requests for a certificate that will fail with HTTP 502."""
 
     async def answer(self, request: web.Request) -> web.Response:
         asked = await request.json()
+        if self.outages and "Certificate" in str(asked):
+            self.outages -= 1
+            return web.Response(status=502)
         if isinstance(asked, list):
             return web.json_response([self._one(each) for each in asked])
         return web.json_response(self._one(asked))
@@ -147,6 +152,18 @@ async def test_a_gateway_that_cannot_verify_the_head_is_syncing_or_does_not_star
     finally:
         await gateway.close()
     with pytest.raises(RemoteFailed, match="no block after 0 can be verified"):
+        await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
+
+
+async def test_a_starting_gateway_retries_and_then_names_the_nodes_failure(
+    node: MadeNode,
+) -> None:
+    node.height, node.outages = 2, 1
+    gateway = await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
+    await gateway.close()
+    assert gateway.chain.head.number == 2
+    node.outages = 100
+    with pytest.raises(RemoteFailed, match="HTTP 502"):
         await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
 
 
