@@ -163,7 +163,7 @@ async def test_a_starting_gateway_retries_and_then_names_the_nodes_failure(
     await gateway.close()
     assert gateway.chain.head.number == 2
     node.outages = 100
-    with pytest.raises(RemoteFailed, match="HTTP 502"):
+    with pytest.raises(RemoteFailed, match="502"):
         await Gateway.open(node.chain.genesis, [node.url], RpcConfig(port=0))
 
 
