@@ -1,8 +1,8 @@
 """Takes a snapshot of a node, running or stopped (`node.storage.snapshot_file`).
 
 A snapshot has the state after one block, the blocks up to that one, and the node's
-files (`node.app.node_files`). It has secrets only on request. It never has the safety
-log, which is outdated as soon as the node signs again.
+files (`node.networks.node_files`). It has secrets only on request. It never has the
+safety log, which is outdated as soon as the node signs again.
 """
 
 import time
@@ -18,7 +18,6 @@ from chandlery.common.commands import CommandError, Exit
 from chandlery.common.endpoints import url_here
 from chandlery.common.jsonrpc import RpcAnswerError, call
 from chandlery.node.app.main import open_state, state_settings
-from chandlery.node.app.node_files import pack_files
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.config import NodeConfig
 from chandlery.node.driver.recovery import check_replayable
@@ -59,19 +58,20 @@ def take_snapshot(
     blocks: int | None = None,
     endpoint: str | None = None,
     progress: Progress = lambda _: None,
-    keys: bool = False,
+    files: bytes = b"",
+    is_secret: bool = False,
 ) -> tuple[Manifest, int]:
     """Write a snapshot file of the node's state, blocks and files.
 
     The argument `blocks` limits the snapshot to that number of newest blocks. The
     argument `endpoint` overrides the private JSON-RPC URL from node.toml; it is used
-    only if the node is running. With `keys`, the snapshot includes the node's secrets.
+    only if the node is running. `files` are the node's packed files, and `is_secret`
+    says whether they include keys.
 
     Return the snapshot's manifest and a block height. From that height on, the snapshot
     contains every block. Raises CommandError, StorageFailed and ExecutorFailed.
     """
     genesis = load_genesis(config.directory)
-    files = pack_files(config, keys)
     with ExitStack() as stack:
         try:
             directory = stack.enter_context(
@@ -100,7 +100,7 @@ def take_snapshot(
             closing(_parts(read, log, start, heights, progress))
         )
         manifest = replace(manifest, files=files)
-        write_snapshot(path, manifest, parts, is_secret=keys)
+        write_snapshot(path, manifest, parts, is_secret)
     return manifest, first
 
 

@@ -18,9 +18,9 @@ from chandlery.common.endpoints import url_here
 from chandlery.node.cli.node import add_rpc_arguments, rpc_settings
 
 if TYPE_CHECKING:
-    from chandlery.node.app.node_files import FilePlan
     from chandlery.node.chain.genesis import Genesis
     from chandlery.node.networks.founding import Founder
+    from chandlery.node.networks.node_files import FilePlan
     from chandlery.node.networks.repair import NodeAddresses
     from chandlery.node.primitives.secp256k1 import PrivateKey
 
@@ -205,7 +205,7 @@ def _files(
     """Select the files that the node takes from the snapshot: its own settings if it
     made the snapshot, or the shop's address if one of its peers did.
     """
-    from chandlery.node.app import node_files
+    from chandlery.node.networks import node_files
     from chandlery.node.storage.snapshot_file import read_manifest
 
     backup = node_files.unpack_files(read_manifest(snapshot).files if snapshot else b"")

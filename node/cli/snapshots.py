@@ -62,9 +62,9 @@ def configure_snapshot(parser: argparse.ArgumentParser) -> None:
 def run_snapshot(arguments: argparse.Namespace) -> int:
     """Write the snapshot, and print its block range and size."""
     from chandlery.common.node_urls import rpc_url
-    from chandlery.node.app.node_files import unpack_files
     from chandlery.node.app.snapshot import take_snapshot
     from chandlery.node.config import load_config
+    from chandlery.node.networks.node_files import pack_files, unpack_files
 
     path: Path = arguments.file
     if arguments.blocks is not None and arguments.blocks < 1:
@@ -79,6 +79,7 @@ def run_snapshot(arguments: argparse.Namespace) -> int:
         arguments.blocks,
         arguments.endpoint and rpc_url(arguments.endpoint),
         progress_printer(),
+        pack_files(config, arguments.keys),
         arguments.keys,
     )
     height, size = manifest.height, path.stat().st_size
@@ -124,7 +125,7 @@ def _check_target(path: Path) -> None:
 
 def _check_keeps_keys(path: Path) -> None:
     """Raise CommandError if `path` is a backup with what may be the only keys."""
-    from chandlery.node.app.node_files import unpack_files
+    from chandlery.node.networks.node_files import unpack_files
     from chandlery.node.storage.keystore import KEY_FILE
     from chandlery.node.storage.snapshot_file import SnapshotInvalid, read_manifest
 
@@ -205,8 +206,8 @@ def run_restore(arguments: argparse.Namespace) -> int:
 
 def _restore(arguments: argparse.Namespace) -> dict[str, Any]:
     """Print the changes that the snapshot brings, make them, and return a summary."""
-    from chandlery.node.app.node_files import plan_files, unpack_files
     from chandlery.node.app.restore import staged_snapshot
+    from chandlery.node.networks.node_files import plan_files, unpack_files
     from chandlery.node.storage.directory import (
         StateDirectory,
         check_access,

@@ -198,7 +198,21 @@ def _examine(directory: Path) -> tuple[list[str], list[str]]:
         faults += [f"{place.name}: {f.sentence}" for f in own_findings(status)]
         notes += [f"{place.name}: {sentence}" for sentence in remarks(status)]
     look = _running_nodes_advice(directory)
+    notes += _injected_faults(directory)
     return [fault.replace(LOOK, look) for fault in faults], notes
+
+
+def _injected_faults(directory: Path) -> list[str]:
+    """Describe the faults that `chandlery fault` has put into a network's links."""
+    from chandlery.common.processes.children import ControlError
+    from chandlery.node.networks.supervisor import active_faults
+
+    try:
+        lines = active_faults(directory).sentences()
+    except ControlError:  # No supervisor runs these nodes.
+        return []
+    heal = f"`chandlery fault {quote(str(directory))} heal` ends it"
+    return [f"{line}; {heal}" for line in lines]
 
 
 def _running_nodes_advice(directory: Path) -> str:

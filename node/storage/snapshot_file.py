@@ -57,7 +57,7 @@ class Manifest:
     height: int
     digest: Hash32
     files: bytes = field(default=b"", repr=False, compare=False)
-    """The node's own files, as `node.app.node_files` packs them, or empty."""
+    """The node's own files, as `node.networks.node_files` packs them, if any."""
 
 
 class StatePart(NamedTuple):

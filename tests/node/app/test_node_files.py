@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from chandlery.common.ethereum import rlp
-from chandlery.node.app.node_files import unpack_files
 from chandlery.node.config import load_config
 from chandlery.node.networks.founding import own_line
+from chandlery.node.networks.node_files import unpack_files
 from chandlery.node.storage.directory import is_returning
 from chandlery.node.storage.snapshot_file import (
     SnapshotReader,
