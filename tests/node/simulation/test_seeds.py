@@ -19,8 +19,8 @@ from chandlery.node.simulation.run import Outcome, simulate, simulate_with
 CHUNK = 10
 CHUNKS = 200
 QUICK_CHUNKS = 3
-NOTICING = (34, 36, 42, 59, 65, 72, 102, 125, 144)
-"""Together with the first seeds, these detect every mutant in `planted_errors.txt`."""
+NOTICING = (34, 36, 42, 47, 59, 65, 72, 102, 125, 144, 145, 196)
+"""Seeds that have detected a mutant in `planted_errors.txt` that few seeds detect."""
 LONG_CHUNK = 250
 LONG_CHUNKS = 40
 LONG_FROM = 100_000
