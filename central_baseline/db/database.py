@@ -90,9 +90,6 @@ def urgent() -> Iterator[None]:
         _IS_URGENT.reset(token)
 
 
-FIRST_SLOTS = 2
-
-
 class Pool(Generic[C]):
     """A bounded connection pool that reuses the most recently returned connection
     first.
@@ -102,26 +99,15 @@ class Pool(Generic[C]):
     CPU time per order. The shop never changes session state, so this pool skips the
     reset. Waiting for a connection has a timeout, and cancelling the wait does not
     reduce the pool's capacity.
-
-    A new connection costs far more CPU time than a statement. If every waiting request
-    opened one, a short queue on a small server would slow it down and lengthen the
-    queue. The pool therefore grows in steps, and requests meanwhile share the open
-    connections. A lost connection is replaced at once.
     """
 
-    def __init__(
-        self, connect: Callable[[], Awaitable[C]], most: int, grow_s: float = 0.0
-    ) -> None:
+    def __init__(self, connect: Callable[[], Awaitable[C]], most: int) -> None:
         """Create the pool. `most` is the maximum number of connections, and the
-        callback `connect` opens a new connection when one is needed. With `grow_s`, the
-        pool starts with room for FIRST_SLOTS connections, and makes room for another at
-        most once in that many seconds.
+        callback `connect` opens a new connection when one is needed.
         """
         self._connect = connect
         self._most = most
-        self._slots = self._free_slots = min(most, FIRST_SLOTS) if grow_s else most
-        self._grow_s = grow_s
-        self._pause: asyncio.TimerHandle | None = None
+        self._free_slots = most
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._free: list[C] = []
         self._lent: set[C] = set()
@@ -148,8 +134,7 @@ class Pool(Generic[C]):
 
     async def close(self) -> None:
         """Wait until all connections are returned, then close them."""
-        self._most = self._slots  # The pool must not grow while it closes.
-        for _ in range(self._slots):
+        for _ in range(self._most):
             await self._take_slot(None)
         for connection in self._free:
             await connection.close()
@@ -166,8 +151,6 @@ class Pool(Generic[C]):
             return
         slot: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.insert(0 if _IS_URGENT.get() else len(self._waiting), slot)
-        if self._pause is None:
-            self._grow()
         try:
             async with asyncio.timeout(timeout_s):
                 await slot
@@ -179,15 +162,6 @@ class Pool(Generic[C]):
             with suppress(ValueError):
                 self._waiting.remove(slot)
             raise
-
-    def _grow(self) -> None:
-        """Add a slot if a request is waiting, and then pause the growth."""
-        self._pause = None
-        if self._waiting and self._slots < self._most:
-            self._slots += 1
-            self._return_slot()
-            loop = asyncio.get_running_loop()
-            self._pause = loop.call_later(self._grow_s, self._grow)
 
     def _return_slot(self) -> None:
         while self._waiting:
@@ -318,7 +292,6 @@ def one_at_a_time() -> Iterator[None]:
 
 ACQUIRE_S = 2.0  # A request waits at most this long for a free connection.
 CONNECT_S = 2.0
-GROW_S = 0.2  # A pool adds at most one connection in this time.
 # Maximum seconds to wait for a statement. A commit can take this long when it is
 # waiting for a synchronous standby that is down.
 STATEMENT_TIMEOUT_S = 10.0
@@ -429,7 +402,7 @@ class Database:
         # repeatedly.
         self._refusal = ""
         self._patience_s = patience_s
-        self._pool = Pool(self._connect, connections, GROW_S)
+        self._pool = Pool(self._connect, connections)
         # Synchronous replication warnings from PostgreSQL, by connection. After such a
         # warning, it is unknown whether the commit reached a standby.
         self._warnings: dict[asyncpg.Connection, str] = {}

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from chandlery.central_baseline.db.database import FIRST_SLOTS, Pool, urgent
+from chandlery.central_baseline.db.database import Pool, urgent
 
 PATIENCE_S = 0.05
 
@@ -158,29 +158,3 @@ async def test_a_slot_granted_to_a_cancelled_waiter_is_not_lost(
     waiter.cancel()
     await asyncio.wait([waiter])
     assert await pool.acquire(0) is held
-
-
-async def test_burst_shares_the_open_connections_instead_of_opening_one_each(
-    exchange: Exchange,
-) -> None:
-    pool = Pool(exchange.connect, 16, grow_s=3600)
-
-    async def use() -> None:
-        connection = await pool.acquire(3600)
-        await asyncio.sleep(0)
-        pool.release(connection)
-
-    await asyncio.gather(*(use() for _ in range(50)))
-    assert len(exchange.made) == FIRST_SLOTS + 1
-    await pool.close()
-    assert all(connection.closed for connection in exchange.made)
-
-
-async def test_pool_grows_to_its_limit_while_connections_stay_in_use(
-    exchange: Exchange,
-) -> None:
-    pool = Pool(exchange.connect, 6, grow_s=0.001)
-    await asyncio.gather(*(pool.acquire(3600) for _ in range(6)))
-    with pytest.raises(TimeoutError):
-        await pool.acquire(PATIENCE_S)
-    assert len(exchange.made) == 6
