@@ -39,7 +39,7 @@ install: .provided ## install into .venv
 	@printf '%s\n' '' 'chandlery is installed. Activate it in this shell:' '' \
 	  '    . $(BIN)/activate' '' 'Then try one of these:' '' \
 	  '    chandlery shop demo    # four validators and a candle shop to click through' \
-	  '    chandlery compare      # benchmark both backends under load and failures; 5 minutes'
+	  '    chandlery compare      # benchmark both backends under load and failures; 6 minutes'
 
 native: $(VENV)/.installed ## build or install the native executor; fails if that is not possible
 	@$(NATIVE) --again
@@ -93,7 +93,7 @@ picture: $(VENV)/.tools .provided ## regenerate the README's picture and the rec
 reference: $(VENV)/.tools ## regenerate the pages in docs/reference from the code
 	$(BIN)/python -m tools.reference
 
-results: $(VENV)/.tools .provided ## measure and publish all results; takes two hours on an idle machine, and can be resumed
+results: $(VENV)/.tools .provided ## measure and publish all results; takes three hours on an idle machine, and can be resumed
 	@$(BIN)/python -m tools.results
 
 republish: $(VENV)/.installed ## regenerate every published figure from the data in docs/results

@@ -7,8 +7,19 @@ from typing import Any, overload
 ANSWER_BYTES_MAX = 1 << 20
 CATCH_UP_ATTEMPTS = 60
 CATCH_UP_PAUSE_S = 0.5
+CLOCK_OFFSET = "clock-offset"
+DAY_S = 86_400
+DEAD_TIMEOUT_S = 10.0
+DISK_FULL = "disk-full"
+FSYNC_ERROR = "fsync-error"
+ENDS_PROCESSES = (DISK_FULL, FSYNC_ERROR)
 NOTICED_S = 1.0
+PACKET_FAULTS = ("partition", "one-way", "loss")
+LINK_FAULTS = ("partition", "split", "one-way", "loss", "delay")
+PROCESS_FAULTS = ("kill", "crash", "pause")
 READY_TIMEOUT_S = 30.0
+RECOVERY_WATCH_S = 120.0
+SCENARIO_LINK_FAULTS = (*PACKET_FAULTS, "delay")
 REQUEST_TIMEOUT_MS = 30_000.0
 SIGNIFICANT_DIGITS = 3
 

@@ -9,6 +9,7 @@ from typing import Any
 
 CALL_TIME_S = 5.0
 NEAR = ("localhost", "127.", "::1")
+SECRET_SETTINGS = ("rpc.token",)
 TIMED_OUT = f"execution timeout: the call ran longer than {CALL_TIME_S:g} s"
 MAX_RECEIPT_BYTES = 16 * 1024 * 1024
 Arrival = tuple[Sequence[bytes], asyncio.Future[list[Any]]]

@@ -23,7 +23,7 @@ ROOT = LIST.parent.parent
 TABLE = ROOT / "chandlery_common" / "former.txt"
 PACKAGES = ("bench", "central_baseline", "chandlery_common", "node", "shop_contract")
 RELEASES = (
-    *("37fbdf0", "4c19321", "0dba615"),
+    *("37fbdf0", "4c19321", "0dba615", "3af6467"),
     *("8d845168", "1e576d04", "39ea8099", "27a93e0f"),
 )
 NOT_INSTALLED = ("node/execution/rust/", "node/execution/bench_engine/", "/figures/")

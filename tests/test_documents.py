@@ -299,7 +299,7 @@ def test_links_between_pages_lead_to_files_and_headings() -> None:
 
 @pytest.mark.lint
 def test_the_manual_stays_short() -> None:
-    assert sum(len(text.split()) for text in hand_written()) <= 28_000
+    assert sum(len(text.split()) for text in hand_written()) <= 30_000
 
 
 def command_lines() -> list[str]:

@@ -14,7 +14,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from chandlery.bench.analysis.failover import experiments_of
-from chandlery.bench.analysis.run import RunResult, TargetResult, read_run
+from chandlery.bench.analysis.run import (
+    BY_NAME,
+    RunResult,
+    TargetResult,
+    read_run,
+    values_of,
+)
 from chandlery.bench.document import (
     NOT_AVAILABLE,
     Block,
@@ -151,9 +157,10 @@ def readme_blocks(run: RunResult) -> list[Block]:
     folder = f"docs/results/{SCENARIOS[0]}"
     experiments = experiments_of(run)
     fault = FAULT_NAMES[experiments[0].kind] if experiments else "failure"
+    tail = _tail_quantile(run)
     header = (
         *("Setup", "Maximum sustained throughput, orders/s"),
-        *("Order latency p50, ms", "p99, ms"),
+        *("Order latency p50, ms", f"{tail}, ms"),
         *(f"Outage after a {fault}", "Detection timeout", "Orders lost"),
     )
     charts = headline_charts(run)[-1:]
@@ -164,6 +171,12 @@ def readme_blocks(run: RunResult) -> list[Block]:
     ]
 
 
+def _tail_quantile(run: RunResult) -> str:
+    """Return "p99", or "p95" if the trials had too few orders for a p99."""
+    trials = [t for target in run.measured for t in target.at(run.shared_loads[0])]
+    return "p99" if values_of(trials, BY_NAME["order_latency_ms_p99"]) else "p95"
+
+
 def _row(run: RunResult, target: TargetResult) -> Row:
     trials = target.at(run.shared_loads[0])
     audits = [trial.orders for trial in target.trials]
@@ -172,7 +185,7 @@ def _row(run: RunResult, target: TargetResult) -> Row:
         f"{plain_name(target)} (`{target.name}`)",
         throughput_cell(run, target),
         median_cell(trials, "order_latency_ms_p50"),
-        median_cell(trials, "order_latency_ms_p99"),
+        median_cell(trials, f"order_latency_ms_{_tail_quantile(run)}"),
         outage and outage_cell(outage),
         outage and (outage.detection or NOT_AVAILABLE),
         count_cell(audits, "lost") if audits else None,
