@@ -24,7 +24,7 @@ class Allowance:
     method: str = ""
     cores: float = 0.0
     spare_cores: float = 0.0
-    reason: str = "the run was made before servers had a CPU allowance"
+    reason: str = "they all shared the machine"
 
 
 def allowance_of(manifest: Mapping[str, Any]) -> Allowance:

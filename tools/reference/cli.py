@@ -106,6 +106,12 @@ def _names(action: argparse.Action) -> str:
     return codes(names or [_placeholder(action)])
 
 
+def _longest_name(action: argparse.Action) -> str:
+    """Return an option's longest flag, or a positional argument's placeholder."""
+    positional = str(action.metavar or action.dest.upper())
+    return max(action.option_strings, key=len, default=positional)
+
+
 def _description(parser: argparse.ArgumentParser, action: argparse.Action) -> str:
     """Return an argument's help text, followed by its allowed values and any options
     that are mutually exclusive with it.
@@ -119,7 +125,7 @@ def _description(parser: argparse.ArgumentParser, action: argparse.Action) -> st
     for group in parser._mutually_exclusive_groups:
         if action in group._group_actions:
             others = [a for a in group._group_actions if a is not action]
-            flags = codes(max(other.option_strings, key=len) for other in others)
+            flags = codes(_longest_name(other) for other in others)
             required = f"required unless one of {flags} is given"
             parts.append(required if group.required else f"not with {flags}")
     return "; ".join(parts)
