@@ -199,6 +199,7 @@ class DevRules(HeaderRules):
 
     next_base_fee: int | None = None
     fork: Hardfork = Hardfork.PRAGUE
+    keeps_zero_base_fee: bool = True
 
     def base_fee_after(self, parent: Header) -> int:
         """Return `next_base_fee` if it is set, and the EIP-1559 fee otherwise.
@@ -207,7 +208,7 @@ class DevRules(HeaderRules):
         """
         if self.next_base_fee is not None:
             return self.next_base_fee
-        if not parent.base_fee_per_gas:
+        if self.keeps_zero_base_fee and not parent.base_fee_per_gas:
             return 0
         # `slots=True` recreates the class, which breaks super() without arguments.
         return HeaderRules.base_fee_after(self, parent)

@@ -535,7 +535,9 @@ class MiningChain(Chain):
                 # and is announced as the new head.
                 is_idle = at and (is_empty or not self.can_seal())
                 is_long = blocks - at > MAX_EXECUTED_BLOCKS
-                if is_idle and is_long and self.executor.can_skip:
+                # Skipped blocks would raise a base fee of zero after a full block.
+                keeps_fee = self.head.base_fee_per_gas or not self.head.gas_used
+                if is_idle and is_long and keeps_fee and self.executor.can_skip:
                     self.do(("skip", (self.head.number + blocks - at - 1, spacing_s)))
                     at = blocks - 1
                 if before_each:
@@ -765,7 +767,8 @@ class MiningChain(Chain):
     def _skip(self, last: int, spacing_s: int) -> None:
         if last <= self.head.number:
             raise BlockInvalid(f"block {last} does not follow the head")
-        rules = replace(self._rules, next_base_fee=None)
+        # A journal does not store these headers, so their rules must never change.
+        rules = replace(self._rules, next_base_fee=None, keeps_zero_base_fee=False)
         run = SkippedBlocks(self.head, last, spacing_s, rules)
         mark = self.executor.mark()
         self.executor.skip_to(last, run.recent_digests())

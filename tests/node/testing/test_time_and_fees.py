@@ -139,3 +139,35 @@ def test_a_base_fee_of_zero_stays_zero_after_a_full_block(project_chain, make):
     assert fee.get.call() == fee.get() == 0
     project_chain.request("anvil_rollback", project_chain.last_receipt.block_number)
     assert project_chain.request("eth_baseFee") == "0x0"
+
+
+def fill_a_block_at_base_fee_zero(directory, blocks):
+    """Mine a full block and then empty ones. Return the last block's base fee."""
+    settings = {"base_fee": 0, "gas_limit": 100_000, "automine": False}
+    with DevChain(directory, directory=directory, **settings) as chain:
+        burning = {"from": chain.accounts[0], "data": "0xfe", "gas": hex(100_000)}
+        chain.request("eth_sendTransaction", burning)
+        chain.request("hardhat_mine", hex(blocks))
+        return latest_base_fee(chain)
+
+
+def latest_base_fee(chain):
+    block = chain.request("eth_getBlockByNumber", "latest", False)
+    return int(block["baseFeePerGas"], 16)
+
+
+def test_a_base_fee_of_zero_stays_zero_in_skipped_blocks(tmp_path):
+    assert fill_a_block_at_base_fee_zero(tmp_path, 2_000) == 0
+    with DevChain(tmp_path, directory=tmp_path) as chain:
+        assert latest_base_fee(chain) == 0
+
+
+def test_skipped_blocks_of_an_older_journal_keep_their_base_fee(tmp_path):
+    """Earlier releases skipped directly after a full block, which raised the fee. The
+    blocks that follow in such a journal depend on those headers.
+    """
+    fill_a_block_at_base_fee_zero(tmp_path, 1)
+    with (tmp_path / "devchain.jsonl").open("a") as journal:
+        journal.write('{"skip": 2000, "spacing_s": 1}\n')
+    with DevChain(tmp_path, directory=tmp_path) as chain:
+        assert latest_base_fee(chain) == 1
