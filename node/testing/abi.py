@@ -9,6 +9,7 @@ comparisons.
 import re
 from collections import namedtuple
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import cache, lru_cache
 from operator import itemgetter
 from typing import Any, Self, TypeAlias, TypeGuard
@@ -173,6 +174,16 @@ class Struct(tuple[Any, ...]):
         return not self == other
 
     __hash__ = tuple.__hash__
+
+    def __contains__(self, value: object) -> bool:
+        # Text such as "3 candles" is no malformed amount if a field may hold it.
+        if isinstance(value, str) and any(type(field) is str for field in self):
+            for field in self:
+                with suppress(TypeError):
+                    if field == value:
+                        return True
+            return False
+        return tuple.__contains__(self, value)
 
     def __repr__(self) -> str:
         pairs = zip(self._keys, self, strict=True)

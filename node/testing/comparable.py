@@ -65,8 +65,8 @@ def _computed(method: Callable[..., Any]) -> Callable[..., Any]:
 class Integer(int):
     """An int that can also be compared with an amount such as "1.5 ether".
 
-    Sums, differences, products and quotients keep this ability. A comparison with a
-    malformed amount raises TypeError.
+    Sums, differences, products, quotients and remainders keep this ability. A
+    comparison with a malformed amount raises TypeError.
     """
 
     __slots__ = ()
@@ -80,6 +80,7 @@ class Integer(int):
     __mul__, __rmul__ = _computed(int.__mul__), _computed(int.__rmul__)
     __floordiv__ = _computed(int.__floordiv__)
     __rfloordiv__ = _computed(int.__rfloordiv__)
+    __mod__, __rmod__ = _computed(int.__mod__), _computed(int.__rmod__)
     __neg__, __abs__ = _computed(int.__neg__), _computed(int.__abs__)
 
 
@@ -87,7 +88,7 @@ class Bytes(bytes):
     """Bytes that also equal their hex string, their text and their big-endian number.
 
     A hex string may have any letter case, and need not begin with 0x. A comparison with
-    a malformed hex string raises TypeError.
+    a malformed hex string raises TypeError. A slice compares in the same way.
     """
 
     __slots__ = ()
@@ -109,6 +110,10 @@ class Bytes(bytes):
 
     __hash__ = bytes.__hash__
 
+    def __getitem__(self, key: Any) -> Any:
+        part = bytes.__getitem__(self, key)
+        return Bytes(part) if isinstance(key, slice) else part
+
 
 class HexString(str):
     """A hex string, such as a transaction hash, that also equals its bytes."""
@@ -116,8 +121,10 @@ class HexString(str):
     __slots__ = ()
 
     def __eq__(self, other: object) -> bool:
-        raw = parse_hex(other) if isinstance(other, str) else other
-        return isinstance(raw, bytes) and parse_hex(self) == bytes(raw)
+        if not isinstance(other, str | bytes):
+            return NotImplemented
+        raw = parse_hex(other) if isinstance(other, str) else bytes(other)
+        return raw is not None and parse_hex(self) == raw
 
     def __ne__(self, other: object) -> bool:
         return not self == other

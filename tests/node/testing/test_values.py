@@ -2,6 +2,7 @@
 
 import copy
 import pickle
+from unittest.mock import ANY
 
 import pytest
 from eth_account import Account
@@ -11,6 +12,8 @@ from hypothesis import strategies as st
 from chandlery.node.devchain.sources.interfaces import AbiEntry
 from chandlery.node.devchain.sources.vyper import interface_only
 from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.testing.abi import struct_of
+from chandlery.node.testing.comparable import Bytes, HexString, Integer
 from chandlery.testing import ArgumentError, Contract
 from tests.node.testing.handmade import (
     ECHO,
@@ -254,3 +257,25 @@ def test_a_getter_that_was_not_called_is_not_a_value(make):
         assert vault.paused
     with pytest.raises(TypeError, match="call it"):
         assert vault.paused != 0
+
+
+def test_slices_and_remainders_compare_like_the_whole_value():
+    output = Bytes.fromhex("08c379a000ff")
+    assert output[:4] == "0x08c379a0"
+    assert (output[4:], output[-1]) == (b"\0\xff", 255)
+    assert Integer(25 * 10**17) % 10**18 == "0.5 ether"
+
+
+def test_a_transaction_hash_lets_a_matcher_decide():
+    digest = HexString("0x12ab")
+    assert (digest == ANY, digest != ANY) == (True, False)
+    assert digest == b"\x12\xab"
+    assert digest not in (None, "text", 0x12AB)
+
+
+def test_a_struct_can_be_searched_for_text_that_begins_with_a_digit():
+    order = struct_of(("price", "title"), (Integer(10**18), "3 candles"))
+    assert "3 candles" in order
+    assert "4 candles" not in order
+    assert "1 ether" in order
+    assert 10**18 in order
