@@ -388,7 +388,8 @@ def judge(
         return cell
     span = Span(cell.begun_s, cell.ended_s)
     verdicts = {
-        name: operation_verdict(records, name, span, usual[name]) for name in operations
+        name: operation_verdict(records, name, span, usual[name], cell.watched_to_s)
+        for name in operations
     }
     again_s = cell.well_again_s
     if again_s is not None:

@@ -5,7 +5,7 @@ module defines it. This module also decides whether the target recovered at all.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from chandlery.bench.analysis.faults import CustomerImpact, FaultTimeline, disruptions
@@ -137,11 +137,16 @@ class Experiment:
     outages: dict[str, list[Outage]]
     """The outages by target, one per trial, including invalid trials."""
 
-    def worst(self, target: str) -> Outage | None:
-        """Return the target's longest outage in a valid trial."""
+    def worst(
+        self, target: str, figure: Callable[[Outage], float] = lambda _: 0.0
+    ) -> Outage | None:
+        """Return the target's outage with the highest `figure` in a valid trial, and
+        otherwise the longest one.
+        """
         return max(
             (one for one in self.outages.get(target, ()) if one.trial.is_valid),
             key=lambda one: (
+                figure(one),
                 one.seconds is None,
                 one.seconds,
                 one.impact.blocked,

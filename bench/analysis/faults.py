@@ -4,6 +4,7 @@
         fault.dead_s, fault.recovery, fault.impact.blocked, fault.impact.left
 
 A fault is observed from its injection until the next fault or the end of the load.
+Faults that begin together share one observation, and so have the same impact.
 
 A buyer is a client session that intends to order, even if it already fails to read the
 catalogue. A buyer is blocked if it gets no order, or if any step up to and including
@@ -15,7 +16,7 @@ import dataclasses
 import math
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from heapq import nlargest
 from statistics import median
@@ -265,9 +266,10 @@ def fault_timelines(
             courses.append(latest[key])
         latest[key].append(event)
     injected = [c for c in courses if all(e["event"] != "not_run" for e in c)]
-    moments_s = sorted(
-        {c[0]["at_ns"] / 1e9 for c in injected if c[0]["event"] == "asked"}
+    start_of = _shared_starts(
+        (c[0]["at_ns"] / 1e9 for c in injected if c[0]["event"] == "asked"), scenario
     )
+    moments_s = sorted({*start_of.values()})
     found = [_course(raw, scenario, baseline, c, moments_s) for c in courses]
     impacts = customer_impacts(raw.records, scenario, moments_s)
     by_moment = dict(zip(moments_s, impacts, strict=True))
@@ -280,14 +282,29 @@ def fault_timelines(
     )
     return [
         course
-        if course.not_run or course.asked_s is None
+        if course.not_run or course.asked_s is None or course.asked_s not in start_of
         else dataclasses.replace(
             course,
-            impact=by_moment.get(course.asked_s),
-            orders_lost=None if lost is None else losses[course.asked_s],
+            impact=by_moment[start_of[course.asked_s]],
+            orders_lost=None if lost is None else losses[start_of[course.asked_s]],
         )
         for course in found
     ]
+
+
+def _shared_starts(asked_s: Iterable[float], scenario: Scenario) -> dict[float, float]:
+    """Map each fault's time to the time of the first fault that began together with it.
+
+    A waiting buyer is affected only after the SLO's latency limit. If the next fault
+    came sooner, it would get all the blame, and the first would appear harmless.
+    """
+    together_s = min(scenario.objective.order_latency_ms / 1000, RECOVERED_S)
+    starts, first_s = {}, -math.inf
+    for at_s in sorted(asked_s):
+        if at_s - first_s >= together_s:
+            first_s = at_s
+        starts[at_s] = first_s
+    return starts
 
 
 def _course(

@@ -72,7 +72,7 @@ class Impact(StrEnum):
 @dataclass(frozen=True, slots=True)
 class OperationVerdict:
     """The verdict on one operation during a fault. `asked` and `ok` count requests.
-    The times are those of `measure_outage`, up to the end of the fault.
+    The times are those of `measure_outage`, and include the recovery after the fault.
     """
 
     word: Impact
@@ -98,9 +98,15 @@ class Span:
 
 
 def operation_verdict(
-    records: Sequence[Record], operation: str, span: Span, usual_p99_ms: float | None
+    records: Sequence[Record],
+    operation: str,
+    span: Span,
+    usual_p99_ms: float | None,
+    watched_to_s: float = 0.0,
 ) -> OperationVerdict:
-    """Judge one operation by the requests that were sent during the fault."""
+    """Judge one operation by the requests that were sent during the fault. Its outage
+    is measured until `watched_to_s`, or until the end of the fault if that is later.
+    """
     requests = sorted(
         (a.sent_ns / NS, a.ended_ns / NS, a.outcome == "ok")
         for record in records
@@ -114,9 +120,8 @@ def operation_verdict(
     latencies = [int((e - s) * NS) for s, e in served]
     p99_ms = rank_quantile_ms(latencies, 0.99)
     own = (r for r in records if r.operation == operation and not r.is_cut_short)
-    outage = measure_outage(
-        map(wait_of, own), span.begun_s, SLO_MS / 1000, span.ended_s
-    )
+    until_s = max(span.ended_s, watched_to_s)
+    outage = measure_outage(map(wait_of, own), span.begun_s, SLO_MS / 1000, until_s)
     # Ignore requests sent in the fault's last `limit_ms` milliseconds. Even a working
     # target might answer those requests only after the fault has ended.
     limit_ms = max(NOTICEABLE_MS, SLOWDOWN_MAX * (usual_p99_ms or 0.0))

@@ -3,6 +3,7 @@ tolerance, with one column per deployment. The HTML, Markdown and terminal repor
 show this table.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from statistics import median
 
@@ -329,14 +330,25 @@ def component_name(outage: Outage) -> str:
     return fault.component if is_plain else f"{fault.role} {fault.component}"
 
 
+WORST_BY: dict[Callable[[Outage], Cell | str | None], Callable[[Outage], float]] = {
+    last_affected_cell: lambda o: math.inf if (s := o.last_affected_s) is None else s,
+    stall_cell: lambda o: o.longest_stall_s or 0.0,
+    # An unknown loss ranks between no loss and one lost order.
+    lost_cell: lambda o: 0.5 if o.orders_lost is None else o.orders_lost,
+}
+"""The cells that show their own worst trial, which need not have the longest outage."""
+
+
 def _outage_row(
     result: RunResult,
     experiment: Experiment,
     label: str,
     cell: Callable[[Outage], Cell | str | None],
 ) -> Row | None:
+    figure = WORST_BY.get(cell, lambda _: 0.0)
+
     def of_target(target: TargetResult) -> Cell | str | None:
-        if (outage := experiment.worst(target.name)) is not None:
+        if (outage := experiment.worst(target.name, figure)) is not None:
             return cell(outage)
         if target.name in experiment.outages:
             return INVALID

@@ -31,6 +31,7 @@ from chandlery.bench.analysis.spof import (
 from chandlery.bench.document import as_html
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import Act, Attempt, Record
+from chandlery.bench.spof import judge
 from tests.common.wording import mentions
 
 
@@ -241,6 +242,20 @@ def test_an_answer_after_the_healing_was_no_service_during_the_fault() -> None:
     verdict = operation_verdict(hanging, "browse", SPAN, USUAL_MS)
     assert (verdict.word, verdict.ok) == (Impact.STOPS, 0)
     assert verdict.outage_s == 30.0
+
+
+def test_an_outage_includes_the_restart_but_not_the_next_fault() -> None:
+    records = [
+        *every(0.1, 10, 43, outcome="failed"),
+        *every(0.1, 43, 50),
+        *every(0.1, 50, 60, outcome="failed"),
+    ]
+    watched = replace(cell("db1", Impact.WORKS, Impact.WORKS), watched_to_s=46.0)
+    found = judge(watched, records, ["browse"], {"browse": USUAL_MS}).operations
+    verdict = found["browse"]
+    assert verdict.word is Impact.STOPS
+    figures = verdict.outage_s, verdict.last_affected_s, verdict.longest_stall_s
+    assert figures == pytest.approx((33, 33, 33), abs=0.2)
 
 
 def test_a_request_of_the_last_moment_is_not_held_against_it() -> None:

@@ -15,7 +15,7 @@ from chandlery.bench.report.charts import fault_chart, timeline_chart
 from chandlery.bench.report.figures import figures_of
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
-from tests.bench.made_run import KILL_S, make_run, make_series
+from tests.bench.made_run import KILL_S, add_target, descriptor, make_run, make_series
 
 TRIAL = "targets/single/trial-1"
 
@@ -196,3 +196,34 @@ def test_medians_carry_intervals_and_come_from_all_valid_trials(tmp_path) -> Non
     assert cell(result, "Throughput", "single") is None, "it equals the offered load"
     trials[1:] = [replace(trial, goodput_orders_per_s=4) for trial in others]
     assert cell(result, "Throughput", "single") == "4 [4, 10]"
+
+
+@pytest.mark.parametrize("later_s", [0.0002, 0.5])
+def test_faults_that_begin_together_share_their_outage(
+    run: RunFolder, later_s: float
+) -> None:
+    def with_second_fault(events):
+        at_ns = int((KILL_S + later_s) * 1e9)
+        return [*events, events[0] | {"component": "other", "at_ns": at_ns}]
+
+    rewrite(run.path / TRIAL / "events.jsonl", with_second_fault)
+    result = analyse_run(run)
+    outages = figures_of(result)["targets"][0]["outages"]
+    assert [(o["outage_s"], o["observed_s"]) for o in outages] == [
+        (pytest.approx(5.91), 36)
+    ] * 2
+    assert cell(result, "Outage (RTO)", "single") == "5.91 s"
+
+
+def test_each_figure_of_a_repeated_fault_is_the_worst_of_its_trials(
+    run: RunFolder,
+) -> None:
+    """The second trial has the shorter outage, but a late victim and a lost order."""
+    add_target(run, descriptor("central", "single", ["server"]), 10.0, 1.0, number=2)
+    delay(second := run.trial("single", 2), [20])
+    audit = read_json(second / "audit.json")
+    write_json(second / "audit.json", audit | {"orders": audit["orders"][1:]})
+    result = analyse_run(run)
+    assert cell(result, "Outage (RTO)", "single") == "5.91 s"
+    assert cell(result, "Acknowledged orders lost", "single") == "1"
+    assert cell(result, "Last affected buyer", "single") == "after 24 s"
