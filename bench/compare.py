@@ -23,7 +23,7 @@ from chandlery.bench.campaign import (
     fault_cells,
     how_to_go_on,
 )
-from chandlery.bench.capacity.allowance import plan_allowance
+from chandlery.bench.capacity.allowance import machine_cores, plan_allowance
 from chandlery.bench.cli import DEFAULT_SCENARIO, Terminal
 from chandlery.bench.clients.chain import read_funders
 from chandlery.bench.cluster import placing
@@ -55,14 +55,19 @@ from chandlery.bench.load.workers import (
 )
 from chandlery.bench.report.throughput import allowance_sentence
 from chandlery.bench.results.allowance import ALLOWANCE, Allowance, allowance_of
-from chandlery.bench.results.descriptor import PRIMARY, ROLES, STANDBY, ComponentRoles
+from chandlery.bench.results.descriptor import (
+    BIGGER,
+    PRIMARY,
+    ROLES,
+    STANDBY,
+    ComponentRoles,
+)
 from chandlery.bench.results.folder import (
     MANIFEST,
     RunFolder,
     machine_facts,
     package_versions,
     read_json,
-    usable_cores,
     write_json,
 )
 from chandlery.bench.runs import (
@@ -148,11 +153,12 @@ def run(arguments: argparse.Namespace) -> int:
         Path(arguments.out),
         seed,
         str(arguments.accounts),
-        crew or _default_workers(scenario),
+        crew,
         getattr(arguments, "beside", 0),
         # Only `chandlery compare` serves a web page with live progress. That command is
         # recognised by its --resume option.
         is_live=hasattr(arguments, "resume"),
+        chooses_generators=crew is None,
     )
     request = with_cluster(request, terminal)
     folder = new_folder(request)
@@ -160,11 +166,15 @@ def run(arguments: argparse.Namespace) -> int:
     return measure_and_report(work, folder.path, arguments.json)
 
 
-def _default_workers(scenario: Scenario) -> WorkerSettings | None:
+def default_workers(scenario: Scenario, allowance: Allowance) -> WorkerSettings | None:
     """Return the load generator processes for a run whose options name none. Only a
     load sweep needs more than this process. Each generator serves one site.
     """
-    count = min(default_generators(len(usable_cores())), scenario.customers)
+    count = min(default_generators(int(machine_cores())), scenario.customers)
+    if allowance.method:
+        # Generators that shared a core would be the limit before any of them had used
+        # enough CPU to invalidate a probe.
+        count = min(count, int(allowance.spare_cores))
     count -= count % max(1, len(scenario.sites))
     return WorkerSettings(count) if scenario.knee and count > 1 else None
 
@@ -328,6 +338,8 @@ class Request:
     """Whether to serve a web page that shows the run's progress."""
     cluster: ClusterPlan | None = None
     """The hosts on which the targets run, as `with_cluster` plans them."""
+    chooses_generators: bool = False
+    """Whether the machine's spare cores decide the number of load generators."""
 
 
 def new_folder(request: Request) -> RunFolder:
@@ -357,16 +369,30 @@ async def run_all(
         allowance = allowance_for(request.scenario, specs, request.cluster is not None)
         manifest[ALLOWANCE] = asdict(allowance)
         terminal.say(allowance_sentence(allowance))
-    if not allowance_of(manifest).method and any(spec.size > 1 for spec in specs):
-        terminal.say("-size-N has no effect, because no server's CPU is limited")
+    allowance, crew = allowance_of(manifest), request.crew
+    for warning in size_warnings(specs, allowance):
+        terminal.say(warning)
+    if request.chooses_generators:
+        crew = default_workers(request.scenario, allowance)
     page = shown_live(folder.path, terminal) if request.is_live else nullcontext()
     async with page:
         terminal("calibrating the load generator")
         manifest["calibration"] = asdict(await calibrate(request.scenario.client))
         campaign = Campaign(request.scenario, specs, folder, manifest, terminal)
         campaign.beside = BackgroundInstall(request.beside)
-        await _complete(campaign, request.crew, manifest, request.cluster)
+        await _complete(campaign, crew, manifest, request.cluster)
     return folder
+
+
+def size_warnings(specs: Sequence[TargetSpec], allowance: Allowance) -> Iterator[str]:
+    """Yield a warning if a target's name promises larger servers than it gets."""
+    if not allowance.method and any(spec.size > 1 for spec in specs):
+        yield "-size-N has no effect, because no server's CPU is limited"
+    if allowance.method and any(spec.text == BIGGER for spec in specs):
+        yield (
+            f"{BIGGER} gets the same CPU allowance as the other targets; for larger "
+            f"servers, use {BIGGER}-size-2"
+        )
 
 
 def _servers_max(specs: Sequence[TargetSpec]) -> int:

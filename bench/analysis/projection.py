@@ -26,6 +26,7 @@ Source: Denning and Buzen, "The Operational Analysis of Queueing Network Models"
 """
 
 import math
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -45,6 +46,8 @@ SHARING_ROLES = ("web", "balancer", "edge", "dns")
 ADDED_ROLES = ("web", FOLLOWER)
 """The roles of which a growing shop adds more servers."""
 SERVERS_MAX = 1000
+NUMBER_IN_NAME = re.compile(r"-(?:[a-z]+-)?\d+s?\b")
+"""A count, size or timeout in a target's name, such as "-4" or "-web-2"."""
 
 Counts = Mapping[str, int]
 """The number of servers of each role."""
@@ -86,6 +89,13 @@ class Model:
     events_per_s: float
     usable_share: float
 
+    @property
+    def software(self) -> str:
+        """The target's name without its numbers, such as "validators-pyevm". Targets
+        that differ in it have different demands, even if their servers' roles agree.
+        """
+        return NUMBER_IN_NAME.sub("", self.target)
+
     def limit(self, counts: Counts, cores: float) -> Limit:
         """Project the throughput of servers with these counts and this many cores."""
         limits = [Limit(math.inf, "")]
@@ -109,7 +119,8 @@ class Model:
 
     def can_project(self, other: "Model") -> bool:
         """Return whether `other` has this architecture, but other counts or sizes."""
-        if (other.counts, other.cores) == (self.counts, self.cores):
+        is_same_setup = (other.counts, other.cores) == (self.counts, self.cores)
+        if is_same_setup or other.software != self.software:
             return False
         if VALIDATOR in self.counts:
             return other.counts.keys() >= self.counts.keys()
@@ -137,8 +148,8 @@ class _Sample:
 
 
 def fit_model(result: RunResult, target: TargetResult) -> Model | None:
-    """Fit a target's model. Return None unless its servers had an allowance and its
-    sweep found both ends of the range.
+    """Fit a target's model. Return None unless its servers had an allowance, its
+    sweep found both ends of the range, and the bottleneck's CPU use grew with the load.
     """
     capacity = capacity_of(result, target)
     bottleneck = capacity.bottleneck if capacity else None
@@ -166,6 +177,8 @@ def fit_model(result: RunResult, target: TargetResult) -> Model | None:
         if role == reader:
             shared_s = min(total_s, read_s)
         demands[role] = RoleDemand(fixed_s, (total_s - shared_s) / count, shared_s)
+    if demands[bottleneck.role].own_s + demands[bottleneck.role].shared_s == 0:
+        return None
     events_per_s = mean(one.events_per_s for one in at_limit)
     usable = min(1.0, bottleneck.cores / bottleneck.allowance)
     return Model(
@@ -276,9 +289,10 @@ def projections_of(result: RunResult, cores: float) -> Iterator[Projection]:
     """Project each architecture of a run from its largest measured target. No setup has
     fewer servers than the smallest measured one.
     """
-    groups: dict[frozenset[tuple[str, int]], list[Model]] = {}
+    groups: dict[tuple[str, frozenset[tuple[str, int]]], list[Model]] = {}
     for model in models_of(result):
-        groups.setdefault(frozenset(model.scaled(1).items()), []).append(model)
+        architecture = model.software, frozenset(model.scaled(1).items())
+        groups.setdefault(architecture, []).append(model)
     peak_orders = PEAK_SESSIONS_PER_VISIT * result.scenario.orders_per_session
     for models in groups.values():
         model = max(models, key=lambda one: one.cores * sum(one.counts.values()))

@@ -46,9 +46,9 @@ def plan_allowance(servers: int, cores: float | None = None) -> Allowance:
     """
     if not hasattr(os, "sched_setaffinity"):
         return Allowance(reason="limiting a server's CPU needs Linux")
-    inherited = _inherited_quota()
-    machine = min(len(usable_cores()), inherited or math.inf)
-    whole = cores or 1.0
+    machine, whole = machine_cores(), cores or 1.0
+    if cores and cores > machine:
+        return Allowance(reason=f"server_cores is above this machine's {machine:g}")
     spare = min(len(physical_cores()), machine) - servers * whole
     if float(whole).is_integer() and spare >= 1:
         return Allowance(AFFINITY, whole, spare, "")
@@ -63,6 +63,13 @@ def plan_allowance(servers: int, cores: float | None = None) -> Allowance:
     return Allowance(QUOTA, cores, max(0.0, round(machine - servers * cores, 2)), "")
 
 
+def machine_cores() -> float:
+    """Return the CPU that this process and its children may use. In a container, that
+    can be far less than the cores that are visible.
+    """
+    return min(len(usable_cores()), _inherited_quota() or math.inf)
+
+
 def _inherited_quota() -> float | None:
     try:
         return find_hierarchy().inherited_cores()
@@ -74,11 +81,15 @@ def physical_cores() -> list[int]:
     """Return one usable hardware thread of each physical core. Two threads of one core
     slow each other down, so they cannot serve as separate machines.
     """
-    threads: dict[str, int] = {}
+    return [threads[0] for threads in _threads_by_core()]
+
+
+def _threads_by_core() -> list[list[int]]:
+    threads: dict[str, list[int]] = {}
     for number in sorted(usable_cores()):
         siblings = TOPOLOGY / f"cpu{number}" / "topology" / "thread_siblings_list"
         core = siblings.read_text() if siblings.exists() else str(number)
-        threads.setdefault(core, number)
+        threads.setdefault(core, []).append(number)
     return list(threads.values())
 
 
@@ -120,7 +131,8 @@ class CpuLimiter:
         cores, each = physical_cores(), int(self.cores)
         ours, usable = [os.getpid()], sorted(usable_cores())
         undo.callback(_set_affinity, ours, usable)
-        _set_affinity(ours, cores[len(servers) * each :])
+        spare = _threads_by_core()[len(servers) * each :]
+        _set_affinity(ours, [thread for core in spare for thread in core])
         for number, pids in enumerate(servers.values()):
             undo.callback(_set_affinity, pids, usable)
             _set_affinity(pids, cores[number * each : (number + 1) * each])

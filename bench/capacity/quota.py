@@ -23,7 +23,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from chandlery.bench.errors import BenchError
+
 PROC = Path("/proc")
+SYSTEMD_RUNS = Path("/run/systemd/system")
+"""This directory exists if the system was booted with systemd (sd_booted(3))."""
 PERIOD_US = 20_000
 """The quota is renewed this often. A throttled server waits for the next period, so the
 kernel's default of 100 ms would add noticeably to its latency.
@@ -44,7 +48,7 @@ done
 """
 
 
-class QuotaUnavailable(Exception):
+class QuotaUnavailable(BenchError):
     """This process cannot set CPU quotas. The message says why."""
 
 
@@ -125,6 +129,8 @@ class QuotaGroups:
 
     def __enter__(self) -> Self:
         parent = self._hierarchy.parent()
+        if parent is None and os.geteuid() == 0:  # This is usual in a container.
+            raise QuotaUnavailable("no writable cgroup has the CPU controller enabled")
         if parent is None:
             raise QuotaUnavailable("a CPU quota needs root or systemd's delegation")
         self.folder = parent / f"{PREFIX}{secrets.token_hex(4)}"
@@ -209,25 +215,28 @@ def prepare_quota(cores: float) -> None:
 
 
 def _enter_delegated_scope(hierarchy: Hierarchy) -> None:
-    """Ask the user's systemd for a delegated scope that holds this process, as
-    `systemd-run --user --scope` does. systemd removes it when its last process exits.
+    """Ask systemd for a delegated scope that holds this process, as `systemd-run
+    --scope` does. systemd removes it when its last process exits. Root may need one
+    too, because systemd enables the CPU controller only for units that use it.
     """
-    if os.geteuid() == 0 or shutil.which("busctl") is None:
+    # A container may reach its host's systemd, to which our id names another process.
+    if not SYSTEMD_RUNS.is_dir() or shutil.which("busctl") is None:
         return
+    bus = "--system" if os.geteuid() == 0 else "--user"
     name, manager = f"{PREFIX}{secrets.token_hex(4)}.scope", "org.freedesktop.systemd1"
     call = [manager, "/org/freedesktop/systemd1", f"{manager}.Manager"]
     call += ["StartTransientUnit", "ssa(sv)a(sa(sv))", name, "fail", "2"]
     call += ["PIDs", "au", "1", str(os.getpid()), "Delegate", "b", "true", "0"]
-    command = ["busctl", "--user", f"--timeout={SCOPE_TIMEOUT_S:g}", "call", *call]
+    command = ["busctl", bus, f"--timeout={SCOPE_TIMEOUT_S:g}", "call", *call]
     if subprocess.run(command, capture_output=True, check=False).returncode:
-        return  # The user has no systemd instance.
+        return  # The user has no systemd instance, or it refused.
     deadline_s = time.monotonic() + SCOPE_TIMEOUT_S
     while (scope := hierarchy.cgroup_of(os.getpid())).name != name:
         if time.monotonic() > deadline_s:
             return
         time.sleep(POLL_S)
     if "cpu" not in (scope / "cgroup.controllers").read_text().split():
-        raise QuotaUnavailable("systemd does not delegate the CPU controller to users")
+        raise QuotaUnavailable("systemd does not delegate the CPU controller")
     # A cgroup can pass a controller on only while it has no processes of its own.
     (leaf := scope / "benchmark").mkdir()
     _move([os.getpid()], leaf)

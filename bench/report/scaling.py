@@ -225,8 +225,8 @@ def _projection_row(projection: Projection) -> Row:
 def _error_sentence(result: RunResult, validations: list[Validation]) -> str:
     if not validations:
         return (
-            "Its error was not measured, because no two targets of this run have the "
-            "same architecture. The scenario scaling measures it."
+            "Its error was not measured, because this run found the limit of no two "
+            "setups of one architecture. The scenario scaling measures it."
         )
     largest = max(abs(one.error) for one in validations)
     largest_cores = max(model.cores for model in models_of(result))

@@ -14,7 +14,7 @@ from chandlery.bench.analysis.sweep import (
     capacity_from,
     undecided_reason,
 )
-from chandlery.bench.document import NOT_MEASURED, number
+from chandlery.bench.document import NOT_MEASURED, number, plural
 from chandlery.bench.results.allowance import QUOTA, Allowance
 from chandlery.bench.workload.scenario import Scenario
 
@@ -161,7 +161,8 @@ def ranking_sentence(result: RunResult) -> str:
     others = (c.refused_per_s or math.inf for c, one in ranges if one is not target)
     if max(others) > best.orders_per_s:
         return ""
-    return (
-        f"With {cores_text(result.allowance.cores)} per server, {target.name} had the "
-        f"highest throughput: {range_text(best)} orders/s."
-    )
+    said = f"{target.name} had the highest throughput: {range_text(best)} orders/s"
+    if servers := servers_of(target):
+        size = cores_text(servers[0].allowance or 0.0)
+        said += f", on {plural(len(servers), 'server')} of {size}"
+    return f"In the load sweep, {said}."

@@ -109,6 +109,26 @@ def test_the_projection_adds_web_servers_until_the_database_is_saturated(result)
     assert (four.servers[10_000_000], seven.servers[10_000_000]) == (4, None)
 
 
+@pytest.mark.parametrize("name", ["validators-7-pyevm", "validators-4-plain"])
+def test_a_chain_with_other_software_is_not_projected_from_the_default(result, name):
+    four, seven = result.targets[-2:]
+    other = dataclasses.replace(seven if "7" in name else four, name=name)
+    mixed = dataclasses.replace(result, targets=[four, other])
+    assert not [*validations_of(mixed)]
+    assert [one.target for one in projections_of(mixed, CORES)] == [four.name, name]
+
+
+def test_a_target_whose_cpu_use_falls_with_the_load_is_not_projected(result):
+    def falling(probe):
+        cores = CORES - (probe.sessions_per_s / 1000) ** 2
+        servers = [ServerLoad("server", "server", cores, CORES)]
+        return dataclasses.replace(probe, servers=servers)
+
+    first = result.targets[0]
+    first = dataclasses.replace(first, trials=[], probes=[*map(falling, first.probes)])
+    assert not [*projections_of(dataclasses.replace(result, targets=[first]), CORES)]
+
+
 def test_the_scaling_chart_names_each_steps_servers_and_bottleneck(result):
     rows = scaling_chart(result).figures.rows
     assert [(row[1], row[-1].split(",")[0]) for row in rows] == [
@@ -131,6 +151,7 @@ def test_the_report_labels_the_projection_and_states_its_error(result, tmp_path)
 
 def test_throughput_is_ranked_only_with_an_equal_allowance(result):
     assert "horizontal-web-4 had the highest throughput" in answer(result)[1]
+    assert "on 6 servers of 0.2 core" in answer(result)[1]
     manifest = result.manifest | {ALLOWANCE: asdict(Allowance(reason="no root"))}
     shared = dataclasses.replace(result, manifest=manifest)
     assert "highest throughput" not in answer(shared)[1]

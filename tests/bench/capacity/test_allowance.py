@@ -18,7 +18,11 @@ from chandlery.bench.capacity.quota import (
     find_hierarchy,
     prepare_quota,
 )
+from chandlery.bench.compare import default_workers, size_warnings
+from chandlery.bench.load import workers
 from chandlery.bench.results.allowance import AFFINITY, QUOTA, Allowance
+from chandlery.bench.targets.spec import parse_target
+from chandlery.bench.workload.scenario import find_scenario, load_scenario
 
 SPIN = "import os; os.fork(); print(flush=True)\nwhile os.getppid() > 1: pass"
 
@@ -46,6 +50,7 @@ def machine(monkeypatch, cores, threads=None, has_quota=True, inherited=None):
         ({"cores": 16}, 7, 0.5, QUOTA, 0.5),
         ({"cores": 64, "inherited": 2.0}, 7, None, QUOTA, 0.2),
         ({"cores": 7, "has_quota": False}, 7, None, "", 0),
+        ({"cores": 2}, 1, 4, "", 0),
     ],
 )
 def test_servers_get_whole_cores_if_there_are_enough_and_otherwise_a_quota(
@@ -55,6 +60,54 @@ def test_servers_get_whole_cores_if_there_are_enough_and_otherwise_a_quota(
     planned = plan_allowance(servers, asked)
     assert (planned.method, planned.cores) == (method, cores)
     assert bool(planned.reason) == (not method)
+
+
+@pytest.mark.parametrize(
+    ("described", "generators"),
+    [
+        ({"cores": 16}, 5),
+        ({"cores": 10, "threads": 20}, 3),
+        ({"cores": 8, "threads": 16}, None),
+        ({"cores": 64, "inherited": 2.0, "has_quota": False}, None),
+        ({"cores": 6, "has_quota": False}, 2),
+    ],
+)
+def test_each_automatic_load_generator_has_a_core_of_its_own(
+    monkeypatch, described, generators
+):
+    machine(monkeypatch, **described)
+    monkeypatch.setattr(workers, "find_spec", lambda _: True)
+    chosen = default_workers(load_scenario(find_scenario("quick")), plan_allowance(7))
+    assert (chosen and chosen.count) == generators
+
+
+def test_the_benchmark_gets_every_thread_of_the_spare_cores(monkeypatch, tmp_path):
+    for number in range(6):
+        (folder := tmp_path / f"cpu{number}" / "topology").mkdir(parents=True)
+        (folder / "thread_siblings_list").write_text(f"{number % 3},{number % 3 + 3}")
+    pinned = {}
+    monkeypatch.setattr(allowance, "TOPOLOGY", tmp_path)
+    monkeypatch.setattr(allowance, "usable_cores", lambda: {*range(6)})
+    monkeypatch.setattr(
+        allowance, "_set_affinity", lambda pids, cores: pinned.update({pids[0]: cores})
+    )
+    with CpuLimiter(Allowance(AFFINITY, 1.0)).limited({"db1": [-1], "app1": [-2]}):
+        assert pinned == {-1: [0], -2: [1], os.getpid(): [2, 5]}
+
+
+@pytest.mark.parametrize(
+    ("target", "method", "is_warned"),
+    [
+        ("vertical", QUOTA, True),
+        ("vertical", "", False),
+        ("vertical-size-2", QUOTA, False),
+        ("vertical-size-2", "", True),
+    ],
+)
+def test_a_target_that_gets_no_larger_servers_causes_a_warning(
+    target, method, is_warned
+):
+    assert any(size_warnings([parse_target(target)], Allowance(method))) == is_warned
 
 
 @pytest.fixture
@@ -126,7 +179,7 @@ def test_affinity_separates_a_server_from_the_benchmark_and_is_undone(server):
     with CpuLimiter(Allowance(AFFINITY, 1.0)) as limiter:
         with limiter.limited({"server": server[:1]}):
             assert [*map(os.sched_getaffinity, server)] == [{cores[0]}] * 2
-            assert os.sched_getaffinity(0) == {*cores[1:]}
+            assert os.sched_getaffinity(0) & {*cores} == {*cores[1:]}
         assert [*map(os.sched_getaffinity, (*server, 0))] == [before] * 3
 
 
@@ -169,3 +222,46 @@ def test_a_container_quota_is_the_smallest_above_this_process(unified):
         "max 100000\n"
     )
     assert find_hierarchy().inherited_cores() == 1.5
+
+
+@pytest.fixture
+def bus_calls(unified, tmp_path, monkeypatch):
+    """Disable the CPU controller, and record the calls to a stand-in for systemd."""
+    for control in unified.rglob("cgroup.subtree_control"):
+        control.write_text("memory\n")
+    calls = []
+
+    def start_scope(command, **_):
+        calls.append(command)
+        name = next(word for word in command if word.endswith(".scope"))
+        (unified / name).mkdir()
+        (unified / name / "cgroup.controllers").write_text("cpu memory\n")
+        (tmp_path / str(os.getpid()) / "cgroup").write_text(f"0::/{name}\n")
+        return subprocess.CompletedProcess(command, 0)
+
+    monkeypatch.setattr(quota, "SYSTEMD_RUNS", tmp_path)
+    monkeypatch.setattr(quota.shutil, "which", lambda name: name)
+    monkeypatch.setattr(quota.subprocess, "run", start_scope)
+    return calls
+
+
+@pytest.mark.parametrize(("user", "bus"), [(0, "--system"), (1000, "--user")])
+def test_a_missing_cpu_controller_is_requested_from_systemd(
+    unified, bus_calls, monkeypatch, user, bus
+):
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    quota._enter_delegated_scope(find_hierarchy())
+    assert [call[:2] for call in bus_calls] == [["busctl", bus]]
+    (scope,) = unified.glob("*.scope")
+    assert (scope / "benchmark" / "cgroup.procs").read_text() == str(os.getpid())
+    assert (scope / "cgroup.subtree_control").read_text() == "+cpu"
+
+
+def test_root_in_a_container_is_not_told_that_a_quota_needs_root(
+    bus_calls, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(quota, "SYSTEMD_RUNS", tmp_path / "missing")
+    with pytest.raises(QuotaUnavailable, match="no writable cgroup"):
+        prepare_quota(0.2)
+    assert not bus_calls
