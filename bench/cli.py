@@ -259,7 +259,7 @@ def _run_arguments(parser: argparse.ArgumentParser) -> None:
         type=int,
         metavar="N",
         help="generate load from N local processes (default: from this process; with a "
-        "load sweep on six cores or more, one process per three cores)",
+        "load sweep on six cores or more, up to one process per three cores)",
     )
     parser.add_argument(
         "--workers",

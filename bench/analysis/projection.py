@@ -113,7 +113,8 @@ class Model:
         growth = counts[VALIDATOR] / self.counts[VALIDATOR]
         demands[VALIDATOR] = replace(validator, fixed_s=validator.fixed_s * growth)
         if FOLLOWER in counts and FOLLOWER not in demands:
-            demands[FOLLOWER] = replace(validator, fixed_s=0.0)
+            # A follower checks the same votes as a validator.
+            demands[FOLLOWER] = demands[VALIDATOR]
             demands[VALIDATOR] = replace(demands[VALIDATOR], shared_s=0.0)
         return demands
 

@@ -320,6 +320,8 @@ def network_words(spec: TargetSpec) -> list[str]:
     words = ["--validators", str(spec.validators), "--rpc-port", "0", "--p2p-port", "0"]
     if spec.followers:
         words += ["--followers", str(spec.followers)]
+    if spec.block_time_ms:
+        words += ["--block-time", f"{spec.block_time_ms / 1000:.3f}"]
     for option in spec.options:
         # This option affects only the clients, so it is not passed to the nodes.
         if option == PROVEN:

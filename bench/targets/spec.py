@@ -6,6 +6,7 @@
     single-size-2                  any local target with twice the CPU per server
     validators-4                   a local chain with four validators
     validators-4-followers-2       the chain with two followers that serve the reads
+    validators-4-blocks-250ms      the chain with at most one block every 250 ms
     validators-4-pyevm, -native    the chain with that executor
     validators-4-plain             the chain without TLS between validators
     validators-4-proven            the chain with clients that verify responses
@@ -62,6 +63,8 @@ CENTRAL_RUNGS = (
 """The names of the centralized topologies that can be benchmark targets."""
 COUNT = re.compile(r"-(web|replicas|followers|size)-([0-9]{1,9})(?=-|$)")
 SIZE_MAX = 64
+BLOCK_TIME = re.compile(r"-blocks-([0-9]{1,9})ms(?=-|$)")
+BLOCK_TIME_MS_MIN, BLOCK_TIME_MS_MAX = 200, 3_600_000  # the limits of `network up`
 VALIDATORS = re.compile(
     r"validators-([1-9][0-9]*)((?:-(?:pyevm|native|plain|proven))*)"
 )
@@ -79,7 +82,8 @@ REMOTE = re.compile(r"(?:([a-zA-Z0-9][a-zA-Z0-9.-]{0,39}):)?(chain|central)=(.+)
 # Matches HOST:PORT, which is a URL that lacks its http:// prefix.
 ADDRESS = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
 _COUNTS_HINT = (
-    " (a name may end in -web-N, -replicas-N, -followers-N, -size-N and -detect-Ns)"
+    " (a name may end in -web-N, -replicas-N, -followers-N, -size-N, -blocks-Nms and "
+    "-detect-Ns)"
 )
 
 
@@ -94,6 +98,7 @@ class TargetSpec:
     holds what the scenario says about a remote chain. `web` and `replicas` are the
     numbers of web servers and standby databases, or 0 for the topology's default.
     `size` multiplies each server's CPU allowance, in runs that set allowances.
+    `block_time_ms` is a chain's block time, or 0 for blocks on demand.
     """
 
     text: str
@@ -109,6 +114,7 @@ class TargetSpec:
     replicas: int = 0
     followers: int = 0
     size: int = 1
+    block_time_ms: int = 0
 
     @property
     def rung(self) -> str:
@@ -137,6 +143,8 @@ def parse_target(text: str) -> TargetSpec:
         return _timed(text, parse_target(match[1]), int(match[2]))
     if COUNT.search(text) and not REMOTE.fullmatch(text):
         return _counted(text)
+    if (match := BLOCK_TIME.search(text)) and not REMOTE.fullmatch(text):
+        return _with_block_time(text, int(match[1]))
     if text == "synthetic":
         return TargetSpec(text, text, "synthetic")
     if text in CENTRAL_RUNGS:
@@ -183,6 +191,19 @@ def _timed(text: str, spec: TargetSpec, seconds: int) -> TargetSpec:
             f"{LONGEST_DETECTION_S} s"
         )
     return replace(spec, text=text, name=text, detection_s=seconds)
+
+
+def _with_block_time(text: str, block_time_ms: int) -> TargetSpec:
+    """Parse a name such as `validators-4-blocks-250ms`."""
+    spec = parse_target(BLOCK_TIME.sub("", text, count=1))
+    if spec.kind != "validators" or spec.block_time_ms:
+        raise BenchError(f"'{text}': only a chain takes -blocks-Nms, and only once")
+    if not BLOCK_TIME_MS_MIN <= block_time_ms <= BLOCK_TIME_MS_MAX:
+        raise BenchError(
+            f"'{text}': -blocks-Nms must be between {BLOCK_TIME_MS_MIN} and "
+            f"{BLOCK_TIME_MS_MAX}"
+        )
+    return replace(spec, text=text, name=text, block_time_ms=block_time_ms)
 
 
 def _counted(text: str) -> TargetSpec:

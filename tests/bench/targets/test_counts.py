@@ -66,6 +66,12 @@ def test_count_limits_equal_those_of_central_up() -> None:
     assert descriptor.STANDBYS_MAX == config.MAX_REPLICAS
 
 
+def test_a_block_time_reaches_the_network_and_combines_with_counts() -> None:
+    spec = parse_target("validators-4-blocks-250ms-followers-2-detect-5s")
+    assert (spec.block_time_ms, spec.followers, spec.detection_s) == (250, 2, 5)
+    assert "--block-time 0.250" in " ".join(up_command(spec, Path("t")))
+
+
 def test_followers_come_after_the_validators_and_combine_with_options() -> None:
     spec = parse_target("validators-2-followers-2-plain-size-3-detect-5s")
     assert [*components_of(spec).values()] == ["validator"] * 2 + ["follower"] * 2
@@ -80,6 +86,9 @@ def test_followers_come_after_the_validators_and_combine_with_options() -> None:
         ("validators-4-web-2", "no load balancer"),
         ("horizontal-replicas-2", "no standby"),
         ("replicated-followers-1", "only a chain"),
+        ("single-blocks-250ms", "only a chain"),
+        ("validators-4-blocks-250ms-blocks-300ms", "only once"),
+        ("validators-4-blocks-199ms", "between 200 and"),
         ("horizontal-web-0", "between 1 and 8"),
         ("horizontal-web-9", "between 1 and 8"),
         ("replicated-replicas-1", "between 2 and 4"),
