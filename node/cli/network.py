@@ -324,6 +324,8 @@ def _status(directory: Path) -> "tuple[list[dict[str, Any]], LinkFaults]":
             try:
                 token = "" if place.fault else load_config(place.directory).rpc.token
                 status = call(place.rpc_url, "qbft_status", timeout_s=3, token=token)
+                if status["node"] != row["address"]:
+                    raise CommandError("a node of another network has this port")
                 row["height"] = status["head"]["height"]
                 row["round"] = status["consensus"]["round"]
                 row["peers"] = len(status["peers"])

@@ -184,11 +184,16 @@ def write_node(
     """Create the directory of one node."""
     node.mkdir()
     create_node_key(node, key=key)
-    mode = 0o600 if settings.get("rpc.token") else 0o666
-    write_file(node / "node.toml", render_toml(settings), mode)
+    write_settings(node, settings)
     (node / "genesis.json").write_text(json.dumps(genesis.to_json(), indent=1) + "\n")
     create_certificate(node / "tls")
     StateDirectory.create(node, genesis.digest, key.address)
+
+
+def write_settings(node: Path, settings: dict[str, Any]) -> None:
+    """Write a whole node.toml. Only its owner can read one that holds a token."""
+    mode = 0o600 if settings.get("rpc.token") else 0o666
+    write_file(node / "node.toml", render_toml(settings), mode)
 
 
 def _genesis(
@@ -339,6 +344,11 @@ def change_settings(path: Path, settings: Mapping[str, Any]) -> None:
     """Update settings in a node.toml and preserve the rest of the file. Raises
     NetworkError.
     """
+    path.write_text(with_settings(path, settings), encoding="utf-8")
+
+
+def with_settings(path: Path, settings: Mapping[str, Any]) -> str:
+    """Return the text of a node.toml with updated settings. Raises NetworkError."""
     import tomlkit.items  # The import takes 40 ms, and few commands need it.
 
     try:
@@ -351,7 +361,7 @@ def change_settings(path: Path, settings: Mapping[str, Any]) -> None:
         if isinstance(found, tomlkit.items.Array):
             found.multiline(True)
         document.setdefault(section, tomlkit.table())[key] = found
-    path.write_text(tomlkit.dumps(document), encoding="utf-8")
+    return tomlkit.dumps(document)
 
 
 def read_network(directory: Path) -> list[NodePlace]:

@@ -84,6 +84,14 @@ def status_of(place: NodePlace) -> dict[str, Any] | None:
     return None
 
 
+def _signs(status: dict[str, Any]) -> bool:
+    """Return whether a validator signs the next block, or is still starting up."""
+    consensus = status["consensus"]
+    # A validator with a safety log still abstains at heights that it may have signed.
+    is_active = consensus["signing"] == "yes" or consensus["proposer"] is None
+    return is_active and consensus.get("can_sign", True)
+
+
 class RunningNetwork:
     """A local network with a supervisor. Its methods raise CommandError, ControlError
     and NetworkError.
@@ -119,8 +127,7 @@ class RunningNetwork:
         signing = [
             name
             for name, status in self._statuses.items()
-            if status["node"] in self._members
-            if status["consensus"].get("can_sign", True)
+            if status["node"] in self._members and _signs(status)
         ]
         self._voters = [self._places[n] for n in self._faults.largest_group(signing)]
         self._ask(self._voters or [self._places[newest]])
@@ -146,6 +153,7 @@ class RunningNetwork:
             raise NetworkError(f"{name} is a validator, and cannot become a follower")
         if role == VALIDATOR and not is_member:
             self._require_quorum(f"vote {name} in")
+            self._require_signer(self._statuses.get(name), name)
         beside = self._source.name
         if self._faults.with_node(name, beside).is_cut(name, beside):
             raise self._refusal(f"a partition separates {name} from the validators")
@@ -190,11 +198,21 @@ class RunningNetwork:
             self._transact(voter, "vote_for(address)", place, "votes for")
         # A fault may have begun meanwhile, and accepting raises the quorum.
         self._wait_until_synced(place, VALIDATOR)
+        self._require_signer(status_of(place), place.name)
         self._say(f"{place.name} accepts")
         data = bytes.fromhex(data_of("accept()")[2:])
         send(self._url, place.directory, VALIDATOR_CONTRACT, data)
         self._read_members()
         self._wait_until_synced(place, VALIDATOR, behind_max=0)
+
+    def _require_signer(self, status: dict[str, Any] | None, name: str) -> None:
+        """Refuse a candidate that would raise the quorum without signing."""
+        if status is not None and not status["consensus"].get("can_sign", True):
+            raise CommandError(
+                f"{name} stays a follower, because it cannot sign and could halt the "
+                f"chain: {status['consensus']['signing']}",
+                Exit.REFUSED_FOR_SAFETY,
+            )
 
     def _wait_until_synced(
         self, place: NodePlace, role: str, behind_max: int = BEHIND_MAX
@@ -255,6 +273,10 @@ class RunningNetwork:
                 check_names([name], list(self._places))
             return
         address = hex_data(place.address)
+        if name not in self._statuses and self._runs_unsupervised(place):
+            raise self._refusal(
+                f"{name} was started outside the network's supervisor, so stop it first"
+            )
         if address in self._members:
             self._vote_out(place)
         elif address in self._ballots.candidates():
@@ -264,6 +286,10 @@ class RunningNetwork:
         roster.retire(self._directory, place)
         del self._places[name]
         self._publish()
+
+    def _runs_unsupervised(self, place: NodePlace) -> bool:
+        has_process = self._states().get(place.name, {}).get("pid") is not None
+        return not has_process and status_of(place) is not None
 
     def _vote_out(self, place: NodePlace) -> None:
         address, left = hex_data(place.address), len(self._members) - 1

@@ -4,7 +4,7 @@
     take_free_ports(directory, "rpc")
 
 A lost genesis.json is copied from another node. A lost node.toml is rebuilt from
-another node's settings and the network's descriptor.json. Keys, safety logs and blocks
+the others' settings and the network's descriptor.json. Keys, safety logs and blocks
 are never touched: if they are damaged, the node itself prints recovery instructions.
 A node's port is changed only if another program has taken it, so that URLs stay valid.
 """
@@ -14,7 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from shlex import quote
+from typing import Any
 
+from chandlery.common.documents import read_toml
 from chandlery.common.endpoints import place_of
 from chandlery.common.ports import free_ports, is_taken
 from chandlery.common.processes.children import ControlError
@@ -27,9 +29,10 @@ from chandlery.node.networks.layout import (
     change_settings,
     described_places,
     read_network,
-    render_toml,
     write_descriptor,
+    write_settings,
 )
+from chandlery.node.networks.roster import common_settings
 from chandlery.node.storage.keystore import node_address
 
 
@@ -96,45 +99,48 @@ def _repair_settings(directory: Path, nodes: list[Path]) -> list[str]:
     said = []
     for node, config in configs.items():
         described = described_places(directory).get(node.name)
-        if (config and config.p2p.peers) or not (whole and described):
+        if config or not (whole and described):
             continue
-        (node / "node.toml").write_text(_settings_like(whole[0], described))
+        write_settings(node, _settings_like(whole, described))
         said.append(
             f"{node / 'node.toml'} was damaged, and was rebuilt from the settings of "
-            f"{whole[0].directory.name}: reapply any changes of your own"
+            "the other nodes: reapply any changes of your own"
         )
     return said
 
 
 def _settings(node: Path) -> NodeConfig | None:
+    """Return a node's settings, or None if its node.toml is unreadable or cut short."""
     try:
-        return load_config(node, environment={})
+        config = load_config(node, environment={})
     except ConfigError:
         return None
+    # A network's only node has an empty list, also while a second one is being added.
+    return config if "peers" in read_toml(node / "node.toml").get("p2p", {}) else None
 
 
-def _settings_like(other: NodeConfig, own: NodePlace) -> str:
-    """Rebuild the text of a node's lost node.toml.
+def _settings_like(others: list[NodeConfig], own: NodePlace) -> dict[str, Any]:
+    """Return the settings for a node's lost node.toml.
 
     The argument `own` supplies the node's ports. The peers and the remaining settings
-    are derived from `other`, the configuration of another node in the network.
+    are derived from `others`, the configurations of the network's other nodes.
     """
+    other = others[0]
     place = place_of(other.p2p.host, other.p2p.port)
     there = f"0x{node_address(other.directory).hex()}@{place}"
     mine = f"0x{own.address.hex()}@"
     peers = [peer for peer in other.p2p.peers if not peer.startswith(mine)]
-    return render_toml(
-        {
-            "p2p.host": other.p2p.host,
-            "p2p.port": int(own.p2p_address.rpartition(":")[2]),
-            "p2p.peers": [there, *peers],
-            "p2p.tls": other.p2p.tls,
-            "rpc.host": other.rpc.host,
-            "rpc.port": int(own.rpc_url.rpartition(":")[2]),
-            "executor.kind": other.executor.kind,
-            "executor.threads": other.executor.threads,
-        }
-    )
+    common = common_settings(others)
+    # A guess about pruning would delete the history of a node that kept it.
+    kept = {k: v for k, v in common.items() if not k.startswith("storage.")}
+    return kept | {
+        "p2p.host": other.p2p.host,
+        "p2p.port": int(own.p2p_address.rpartition(":")[2]),
+        "p2p.peers": [there, *peers],
+        "rpc.host": other.rpc.host,
+        "rpc.port": int(own.rpc_url.rpartition(":")[2]),
+        "metrics.port": 0,
+    }
 
 
 @dataclass(frozen=True, slots=True)

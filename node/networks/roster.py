@@ -3,6 +3,7 @@
 `node.networks.membership` calls these functions, each of which may be repeated.
 """
 
+import secrets
 import shutil
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
@@ -11,7 +12,7 @@ from pathlib import Path
 from shlex import quote
 from typing import Any
 
-from chandlery.common.documents import read_json, write_json
+from chandlery.common.documents import read_json, write_file, write_json
 from chandlery.common.jsonrpc import RpcAnswerError, call
 from chandlery.common.node_urls import configured_url
 from chandlery.common.ports import free_ports, is_taken
@@ -27,12 +28,12 @@ from chandlery.node.networks.layout import (
     VALIDATOR,
     NetworkError,
     NodePlace,
-    change_settings,
     described_places,
     node_number,
     read_network,
     read_node,
     whole_one,
+    with_settings,
     write_descriptor,
     write_node,
 )
@@ -129,12 +130,13 @@ def _config(place: NodePlace) -> NodeConfig:
     return load_config(place.directory, environment={})
 
 
-def _new_settings(others: Sequence[NodePlace], name: str) -> dict[str, Any]:
-    """Return the settings that most nodes have, with ports of the new node's own."""
-    configs = {node_number(place.name): _config(place) for place in others}
+def common_settings(configs: Collection[NodeConfig]) -> dict[str, Any]:
+    """Return the settings that most of these nodes have. If at least half of them
+    require a token but do not share one, the result has a new token.
+    """
     counts = Counter(
         (f"{section}.{key}", tuple(value) if isinstance(value, list) else value)
-        for config in configs.values()
+        for config in configs
         for section, defaults in SECTIONS.items()
         for key, value in asdict(getattr(config, section)).items()
         if value != getattr(defaults(), key)
@@ -142,8 +144,17 @@ def _new_settings(others: Sequence[NodePlace], name: str) -> dict[str, Any]:
     settings = {
         key: value
         for (key, value), count in counts.items()
-        if 2 * count > len(others) and not key.startswith(NOT_SHARED)
+        if 2 * count > len(configs) and not key.startswith(NOT_SHARED)
     }
+    if 2 * sum(bool(config.rpc.token) for config in configs) >= len(configs):
+        settings.setdefault("rpc.token", secrets.token_hex(16))
+    return settings
+
+
+def _new_settings(others: Sequence[NodePlace], name: str) -> dict[str, Any]:
+    """Return the settings that most nodes have, with ports of the new node's own."""
+    configs = {node_number(place.name): _config(place) for place in others}
+    settings = common_settings(configs.values())
     taken = {
         getattr(config, section).port
         for config in configs.values()
@@ -185,7 +196,7 @@ def _copy_state(source: NodePlace, node: Path) -> None:
         node.parent / "snapshot",
         load_config(node, environment={}).executor,
     )
-    take_snapshot(_config(source), file)
+    take_snapshot(_config(source), file, endpoint=configured_url(source.directory))
     with staged_snapshot(file, node, load_genesis(node), executor) as staged:
         staged.install(distrust_log=False)
 
@@ -214,7 +225,10 @@ def _set_peer(place: NodePlace, peer: NodePlace, is_listed: bool) -> None:
     others = [line for line in before if not line.lower().startswith(start)]
     if (len(others) < len(before)) != is_listed:
         peers = [*others, peer.line] if is_listed else others
-        change_settings(place.directory / "node.toml", {"p2p.peers": peers})
+        path = (place.directory / "node.toml").resolve()
+        # Replacing the file keeps it whole after an interruption or on a full disk.
+        text = with_settings(path, {"p2p.peers": peers})
+        write_file(path, text, path.stat().st_mode & 0o777)
 
 
 def publish(

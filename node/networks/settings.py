@@ -228,4 +228,13 @@ def _nodes(tables: object, source: str) -> dict[str, SourcedValues]:
             raise ConfigError(f"{where}: {key} is set by the network for all its nodes")
     for values in nodes.values():
         build_config(Path(), nodes.get(ALL_NODES, {}) | values)
+        if "rpc.token" in values:
+            _check_token(*values["rpc.token"])
     return nodes
+
+
+def _check_token(token: str, source: str) -> None:
+    from chandlery.node.rpc.access import MIN_TOKEN_CHARACTERS  # This import is slow.
+
+    if 0 < len(token) < MIN_TOKEN_CHARACTERS:
+        raise ConfigError(f"{source}: at least {MIN_TOKEN_CHARACTERS} characters")

@@ -15,6 +15,8 @@ from chandlery.common.jsonrpc import RpcAnswerError, call
 from chandlery.common.node_urls import configured_url
 from chandlery.common.timing import wait_until
 from chandlery.node.config import load_config
+from chandlery.node.networks.layout import read_node
+from chandlery.node.networks.membership import status_of
 from chandlery.node.networks.supervisor import is_running, stop_background
 from chandlery.node.networks.voting import Ballots
 
@@ -187,6 +189,45 @@ def test_followers_do_not_count_towards_the_quorum_at_startup(net: Network) -> N
     assert "followers: node2" in said
     assert "quorum" not in said
     assert net.status("node1")["role"] == "validator"
+
+
+def test_follower_that_cannot_sign_or_runs_unsupervised_is_left_alone(
+    net: Network,
+) -> None:
+    net.run("init NET --validators 1 --followers 1 --rpc-port 0 --p2p-port 0")
+    (net.directory / "node2/safety.log").unlink()
+    net.run("network up NET")
+    assert "cannot sign" in net.run("network add NET node2", code=3)
+    assert Ballots(net.url("node1"), "latest").candidates() == []
+
+    net.run("fault NET kill node2")
+    with subprocess.Popen(net.command("start NET/node2")) as node:
+        try:
+            place = read_node(net.directory / "node2")
+            wait_until(lambda: status_of(place), "node2", DEADLINE_S)
+            assert "stop it first" in net.run("network remove NET node2", code=3)
+        finally:
+            node.terminate()
+    assert net.roles() == {"node1": "validator", "node2": "follower"}
+
+
+def test_node_joins_from_a_snapshot_with_the_token_in_the_environment(
+    net: Network, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CHANDLERY_RPC_TOKEN", TOKEN)
+    net.up(
+        "validators = 1\nblock_time = 0.5\n"
+        "[nodes.all.storage]\narchive = false\nkeep_blocks = 512"
+    )
+    net.wait_for_blocks("node1")
+    assert "copying the state" in net.run("network add NET")
+    net.wait_for_blocks("node1", "node2")
+
+    # A network that is down must not show the node that listens on its port.
+    other = net.directory.with_name("net-other")
+    port = load_config(net.directory / "node1").rpc.port
+    net.run(f"init {other} --validators 1 --rpc-port {port} --p2p-port 0")
+    assert not json.loads(net.run(f"network status {other} --json", code=1))["healthy"]
 
 
 @pytest.mark.long

@@ -157,6 +157,7 @@ def test_amount_is_exact_in_every_unit(amount: object) -> None:
         (f"fund.{VALIDATOR_CONTRACT.hex()} = 1", {}, "system contract"),
         ("nodes.node9.rpc.max_batch = 1", {}, "no node9"),
         ("nodes.node1.rpc.max_batch = -1", {}, "node1 [rpc] max_batch"),
+        ('nodes.all.rpc.token = "zoo"', {}, "all [rpc] token"),
         ("nodes.all.rpc.port = 9000", {}, "rpc.port of node2"),
         ("", {"config": {}}, "`alloc`"),
         ("", {"ab" * 32: {}}, "account 1"),
