@@ -9,6 +9,7 @@ import errno
 import logging
 import socket
 from collections.abc import Callable, Iterable
+from ipaddress import ip_address
 from typing import Any
 
 from chandlery.common.endpoints import place_of
@@ -91,10 +92,19 @@ def endpoint_finder(config: P2pConfig) -> Callable[[str], str]:
     """
 
     def found(seen: str) -> str:
-        is_wanted = config.address == AUTO and not is_near(seen)
+        is_wanted = config.address == AUTO and not is_near(seen) and _is_dialable(seen)
         return place_of(seen, config.port) if is_wanted and is_own(seen) else ""
 
     return found
+
+
+def _is_dialable(ip: str) -> bool:
+    """Return whether an IP address can name a TCP server. `is_own` also accepts
+    multicast, broadcast and IPv6 link-local addresses, which a faulty peer may report.
+    """
+    address = ip_address(ip)
+    needs_scope = address.version == 6 and address.is_link_local
+    return not (address.is_multicast or needs_scope or ip == "255.255.255.255")
 
 
 def hindrance(status: Status) -> str:

@@ -68,6 +68,11 @@ def test_a_node_is_found_where_peers_see_it_only_if_its_machine_has_that_address
     assert endpoint_finder(P2pConfig())(own) == "", "nobody asked for it"
 
 
+@pytest.mark.parametrize("seen", ["224.0.0.1", "255.255.255.255", "ff02::1", "fe80::1"])
+def test_a_reported_address_that_no_peer_can_dial_is_not_announced(seen: str) -> None:
+    assert endpoint_finder(P2pConfig(address=AUTO, port=30303))(seen) == ""
+
+
 ELSEWHERE = "192.0.2.1"
 
 
