@@ -321,6 +321,13 @@ def _genesis_of(network: Path) -> str | None:
 
 
 def _endpoint(arguments: argparse.Namespace) -> str:
+    try:
+        return _named_endpoint(arguments)
+    except Unreadable as error:
+        raise ShopError(str(error), USAGE) from None
+
+
+def _named_endpoint(arguments: argparse.Namespace) -> str:
     if arguments.rpc is not None:
         return rpc_url(arguments.rpc)
     if arguments.network is None:

@@ -538,6 +538,7 @@ class _Cost(NamedTuple):
 
 Precompiles = Mapping[bytes, Callable[[Any], Any]]
 MODEXP = 0x05
+MIN_GAS_EIP_2565 = 200
 # Worst-case running time of the MODEXP precompile, in seconds per unit of gas. The
 # worst case is Python's `pow` on 64-bit operands.
 MODEXP_GAS_S = 5e-7
@@ -590,6 +591,10 @@ def mended(precompiles: Precompiles) -> Precompiles:
     modexp = precompiles[at]
 
     def run(frame: Any) -> Any:
+        base_bytes, _, modulus_bytes = extract_lengths(frame.msg.data_as_bytes)
+        if modexp is not osaka.modexp and max(base_bytes, modulus_bytes) >> 64:
+            # No gas is enough for this call. Fail with the native executor's reason.
+            raise VMError() if frame.msg.gas >= MIN_GAS_EIP_2565 else OutOfGas("MODEXP")
         modexp(frame)
         power = _modexp_of_empty_base(frame.msg.data_as_bytes)
         if power is not None:

@@ -176,6 +176,20 @@ def test_a_trace_knows_the_new_opcode_by_name() -> None:
             pair.commit(built)
 
 
+@pytest.mark.parametrize("gas", [21_100, 60_000])
+@pytest.mark.parametrize("osaka_at", [1, 2])
+def test_modexp_with_a_huge_length_has_the_same_trace(osaka_at, gas):
+    draft = Draft(MODEXP.to_bytes(20, "big"), data=b"\x01", gas=gas)
+    with pair_on(genesis_until(osaka_at, [b"\x00"])) as pair:
+        built = pair.build([Planned("alice", draft)])
+        ours, theirs = (
+            view.trace_block(built.block, TracerConfig("callTracer"))
+            for view in views(pair)
+        )
+    assert ours == theirs
+    assert ours[0]["error"]
+
+
 LATER = st.sampled_from(
     [
         b"",

@@ -367,7 +367,7 @@ def test_a_proposal_that_runs_too_long_is_given_up_and_is_valid_all_the_same(
 
 def test_a_precompile_that_would_overrun_its_time_is_not_begun(chain, tmp_path):
     """In Python, an alt_bn128 pairing or a large MODEXP blocks the interpreter."""
-    pairing = code(32, 0, 192, 0, 0, 8, "GAS", "CALL")
+    pairing = code(32, 0, 10 * 192, 0, 0, 8, "GAS", "CALL")
     sizes = code(32, 0, "MSTORE", 2**20, 32, "MSTORE", 32, 64, "MSTORE")
     power = sizes + code(32, 0, 2**20, 0, 0, 5, "GAS", "CALL")
     for runtime in (pairing, power):
