@@ -65,6 +65,7 @@ def only_the_key_is_left(network: Network, row: str) -> None:
     node.kill()
     kept = node.directory.rename(network.directory.with_name("kept"))
     network.follow(row, [node], KEY_FILE=kept / "key.json")
+    network.nodes[2] = Node(node.directory)  # It has a new JSON-RPC port.
 
 
 def lost_key(network: Network, row: str) -> None:
