@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import shutil
 import threading
 from pathlib import Path
 
@@ -103,9 +104,12 @@ def test_a_member_leaves_by_quorum_and_comes_back_by_quorum(cluster: Cluster) ->
 def test_a_stranger_cannot_vote(cluster: Cluster, tmp_path: Path) -> None:
     other = tmp_path / "other"
     called("init", str(other), "--validators", "1", "--rpc-port", "0")
-    answer = called(
+    words = (
         *("validators", "remove", validators(cluster)[0]),
         *("--node", str(other / "node1"), "--rpc", cluster.urls[0]),
     )
+    assert called(*words).returncode == 3  # Its genesis is that of another chain.
+    shutil.copy(cluster.directory / "genesis.json", other / "node1")
+    answer = called(*words)
     assert answer.returncode == 1
     assert "execution reverted" in answer.stderr
