@@ -240,6 +240,8 @@ def _why_not_ready(arguments: argparse.Namespace) -> str:
         own = _own_status(arguments)
     except NoAnswer as error:
         return f"the node in {arguments.node} does not answer ({error})"
+    if not own.get("consensus", {}).get("can_sign", True):
+        return f"the node cannot sign yet, because {own['consensus']['signing']}"
     # `--rpc` may be the candidate's own node, so its peers' heights count too.
     height = call(arguments.rpc, "qbft_status")["head"]["height"]
     members = {row.get("address") for row in own["validators"]}

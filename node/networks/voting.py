@@ -11,7 +11,7 @@ from chandlery.common.commands import (
     CommandError,
     Exit,
 )
-from chandlery.common.jsonrpc import RpcAnswerError, call
+from chandlery.common.jsonrpc import NoAnswer, RpcAnswerError, call
 from chandlery.common.node_urls import check_genesis
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.contracts import VALIDATOR_CONTRACT
@@ -170,16 +170,24 @@ def _wait(
     asked: dict[str, Any],
     within_s: float = RECEIPT_TIMEOUT_S,
 ) -> dict[str, Any]:
+    failure = ""
+
+    def poll() -> Any:
+        nonlocal failure
+        failure = ""
+        try:
+            return call(url, "eth_getTransactionReceipt", transaction)
+        except NoAnswer as error:  # A node that restarts keeps the transaction.
+            failure = f" ({error})"
+            return None
+
     try:
         receipt: dict[str, Any] = wait_until(
-            lambda: call(url, "eth_getTransactionReceipt", transaction),
-            "the receipt",
-            within_s,
-            RECEIPT_POLL_S,
+            poll, "the receipt", within_s, RECEIPT_POLL_S
         )
     except TimeoutError:
         raise CommandError(
-            f"{transaction} is not final after {within_s:.0f} s: run "
+            f"{transaction} is not final after {within_s:.0f} s{failure}: run "
             "`chandlery doctor` to check that there is a quorum",
             Exit.CHECK_FAILED,
         ) from None

@@ -9,10 +9,12 @@ import pytest
 from chandlery.common.jsonrpc import NoAnswer
 from chandlery.node.cli import validators
 from chandlery.node.cli.main import main
+from chandlery.node.networks import voting
 from chandlery.node.networks.founding import create_node
 from chandlery.node.primitives.keccak import keccak256
 
 THERE = "http://there.example:8545"
+LOST_LOG = {"can_sign": False, "signing": "its safety log was lost"}
 
 
 @pytest.fixture
@@ -33,6 +35,7 @@ def status(height: int, reached: int, others: int = 4) -> dict[str, Any]:
         (status(40, 4), "40 of 100 blocks"),
         (status(99, 2), "2 of 4 validators, but needs 3"),
         (None, "does not answer"),
+        (status(99, 4) | {"consensus": LOST_LOG}, "cannot sign yet"),
         (status(99, 3), ""),
     ],
 )
@@ -69,6 +72,18 @@ def test_accepting_is_refused_while_it_could_stop_the_chain(
     else:
         assert main(words) == 0
     assert sent == ["accept()"]
+
+
+def test_waiting_for_a_receipt_survives_a_restart_of_the_node(monkeypatch) -> None:
+    answers = [{"status": "0x1"}, None, NoAnswer("connection refused")]
+
+    def answer(*_: object) -> object:
+        if isinstance(found := answers.pop(), NoAnswer):
+            raise found
+        return found
+
+    monkeypatch.setattr(voting, "call", answer)
+    assert voting._wait(THERE, "0x01", {}) == {"status": "0x1"}
 
 
 VOTED, STRANGER = "0x" + "12" * 20, "0x" + "34" * 20
