@@ -247,7 +247,7 @@ def test_a_contract_that_is_not_compiled_is_told_in_the_line_that_wants_it(
     result.stdout.fnmatch_lines(
         [
             ">*devchain.deploy('Lock')",
-            "E*Lock.sol is not compiled yet: run `npx hardhat compile`",
+            "E*Lock.sol is not compiled yet: run `npx hardhat compile`*",
         ],
         consecutive=True,
     )
