@@ -141,8 +141,8 @@ def test_an_own_block_that_takes_the_second_too_long_is_given_up(tmp_path):
     first = Patient(tmp_path / "first", GENESIS)
     both = VerifyingExecutor(first, PyEvmExecutor(tmp_path / "second", GENESIS))
     chain = LocalChain(both, GENESIS)
-    at = chain.deploy(code(32, 0, 192, 0, 0, 8, "GAS", "CALL"))  # a pairing
-    heavy = Draft(at, 1).sign("alice")
+    at = chain.deploy(code(32, 0, 10 * 192, 0, 0, 8, "GAS", "CALL"))  # ten pairings
+    heavy = Draft(at, 1, gas=1_000_000).sign("alice")
     with pytest.raises(ExecutionTimeout):
         chain.build([heavy], replace(LIMITS, time_ms=100))
     chain.add(heavy)
