@@ -6,7 +6,7 @@ equivalent eth_call. Without a `gas` field, the transaction gets ample gas inste
 estimated minimum. With the minimum, an inner call could run out of gas unnoticed, if
 the contract catches that failure.
 
-Any address can be the sender, and its balance is never topped up for good. The
+Any address can be the sender, and its stored balance is never raised. The
 transaction pays no fee if the chain lacks the sender's key or the sender cannot afford
 the fee. It also pays no fee if paying would change its outcome. That can happen because
 the EVM deducts the cost of the whole gas limit from the sender's balance before
