@@ -1,0 +1,87 @@
+"""Describes a workload as plain data, which can be stored and read without its code.
+
+A run stores the profile as the `[workload]` table of its scenario. The analysis and the
+report take the names of operations from it, and never import the workload's file.
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+from chandlery.common.settings import OneOf
+
+READ, WRITE = "read", "write"
+NO_READ_BACK = "the workload has no read-back"
+"""The reason that a trial stores instead of an audit."""
+
+
+@dataclass(frozen=True, slots=True)
+class OperationProfile:
+    """One named operation of a workload."""
+
+    name: str
+    kind: Annotated[str, OneOf(READ, WRITE)]
+    weight: float = 1.0
+    """How often the operation occurs, relative to the others."""
+    needs: str = ""
+    """An operation that must come earlier in the same session."""
+
+
+@dataclass(frozen=True, slots=True)
+class SourceDigest:
+    """The SHA-256 of a source file, whose path is relative to the workload's folder."""
+
+    path: str
+    sha256: str
+
+
+@dataclass(frozen=True, slots=True)
+class WorkloadProfile:
+    """What the benchmark knows about a workload without running it."""
+
+    name: str
+    operations: tuple[OperationProfile, ...]
+    counted: tuple[str, ...]
+    """The operations to which throughput, the SLO and outages refer."""
+    audited: tuple[str, ...]
+    """The writes whose keys are read back. It is empty without a read-back."""
+    main_read: str
+    """The read whose latency and CPU time reports show, or "" if there is no read."""
+    noun: str
+    """The word for one counted operation, such as "transfer"."""
+    plural: str
+    compares_values: bool = False
+    """Whether the audit also holds each write's user, amount and quantity."""
+    file: str = ""
+    """The absolute path of the workload's file, or "" for the built-in workload."""
+    digests: tuple[SourceDigest, ...] = ()
+    """The workload's file, followed by the files next to it that it uses."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of all operations, in the order of their definition."""
+        return tuple(operation.name for operation in self.operations)
+
+    @property
+    def writes(self) -> tuple[str, ...]:
+        """The names of the operations that change the target's state."""
+        return tuple(one.name for one in self.operations if one.kind == WRITE)
+
+    @property
+    def is_builtin(self) -> bool:
+        """Whether the workload is part of chandlery, rather than a user's file."""
+        return not self.file
+
+
+@dataclass(frozen=True, slots=True)
+class Application:
+    """What a target needs in order to run a user's application.
+
+    `command` starts one server of the user's service in `folder`, and is empty if the
+    workload names none. A server is healthy if it answers a GET request for
+    `health_path` with a status below 500.
+    """
+
+    folder: Path
+    command: tuple[str, ...] = ()
+    health_path: str = "/health"
