@@ -1,5 +1,4 @@
-"""Defines the arguments of `chandlery compare`, `arena`, `lab` and `bench`, and prints
-their progress.
+"""Defines the arguments of `chandlery compare`, `arena`, `lab` and `bench`.
 
 Each command's implementation is imported only when the command runs, because some
 commands need optional packages.
@@ -10,13 +9,10 @@ measured.
 """
 
 import argparse
-import shutil
-import sys
-import time
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
 DEFAULT_SCENARIO = "quick"
 # Required pip extras. `central` is needed to start the centralized shops.
@@ -61,7 +57,7 @@ def configure_compare(parser: argparse.ArgumentParser) -> None:
         help="the process group of an installation that is still running; it is "
         "paused during measurements, and must finish before a chain starts",
     )
-    parser.set_defaults(run=_by("compare"), extras=EXTRAS)
+    parser.set_defaults(run=_by("commands.compare"), extras=EXTRAS)
 
 
 def configure_arena(parser: argparse.ArgumentParser) -> None:
@@ -94,7 +90,7 @@ def configure_arena(parser: argparse.ArgumentParser) -> None:
         default="runs",
         help="parent directory for the run's files (default: runs)",
     )
-    parser.set_defaults(run=_by("arena"), extras=EXTRAS)
+    parser.set_defaults(run=_by("teaching.arena"), extras=EXTRAS)
 
 
 def configure_lab(parser: argparse.ArgumentParser) -> None:
@@ -117,7 +113,7 @@ def configure_lab(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="print the measurements as JSON instead of the narration",
     )
-    parser.set_defaults(run=_by("lab.lessons"), extras=EXTRAS)
+    parser.set_defaults(run=_by("teaching.lab.lessons"), extras=EXTRAS)
 
 
 def configure(parser: argparse.ArgumentParser) -> None:
@@ -128,7 +124,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
     run = commands.add_parser("run", help="benchmark targets under a scenario")
     run.add_argument("scenario", help="the name of a shipped scenario, or a TOML file")
     _run_arguments(run)
-    run.set_defaults(run=_by("compare"))
+    run.set_defaults(run=_by("commands.compare"))
     configure_sustained(
         commands.add_parser(
             "sustained", help="measure the order throughput of a running network"
@@ -143,7 +139,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
         help="the run's directory (default: runs/latest)",
     )
     report.add_argument("--json", action="store_true", help="print the results as JSON")
-    report.set_defaults(run=_by("runs", "report"))
+    report.set_defaults(run=_by("commands.runs", "report"))
     configure_cost(
         commands.add_parser("cost", help="measure and price the resources per order")
     )
@@ -165,7 +161,7 @@ def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
     diff.add_argument("a", type=Path, help="the earlier run's directory")
     diff.add_argument("b", type=Path, help="the later run's directory")
     diff.add_argument("--json", action="store_true", help="print one JSON document")
-    diff.set_defaults(run=_by("runs", "diff"))
+    diff.set_defaults(run=_by("commands.runs", "diff"))
     gate = commands.add_parser(
         "gate", help="exit with code 0 only if a run is valid and meets its SLO, for CI"
     )
@@ -183,7 +179,7 @@ def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
         help="also fail if the results are worse than those of this earlier run",
     )
     gate.add_argument("--json", action="store_true", help="print one JSON document")
-    gate.set_defaults(run=_by("runs", "gate"))
+    gate.set_defaults(run=_by("commands.runs", "gate"))
     page = commands.add_parser(
         "publish", help="write a run's results as a Markdown page"
     )
@@ -201,7 +197,7 @@ def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
         metavar="DIR",
         help="output directory for the page and its data",
     )
-    page.set_defaults(run=_by("runs", "publish"))
+    page.set_defaults(run=_by("commands.runs", "publish"))
     _reproduce_arguments(
         commands.add_parser("reproduce", help="repeat a run from its manifest")
     )
@@ -229,7 +225,7 @@ def _reproduce_arguments(again: argparse.ArgumentParser) -> None:
         "such commands",
     )
     again.add_argument("--json", action="store_true", help="print the results as JSON")
-    again.set_defaults(run=_by("compare", "reproduce"))
+    again.set_defaults(run=_by("commands.compare", "reproduce"))
 
 
 def _run_arguments(parser: argparse.ArgumentParser) -> None:
@@ -295,7 +291,7 @@ def _sites_argument(parser: argparse.ArgumentParser) -> None:
 
 def configure_spof(parser: argparse.ArgumentParser) -> None:
     """Define the arguments of `chandlery bench spof`."""
-    from chandlery.bench.fault_kinds import Scope, kinds_for
+    from chandlery.bench.workload.fault_kinds import Scope, kinds_for
 
     parser.description = (
         "Find single points of failure: break each component in turn, and report "
@@ -341,7 +337,7 @@ def configure_spof(parser: argparse.ArgumentParser) -> None:
         "API requests)",
     )
     _place_arguments(parser, "print the results as JSON")
-    parser.set_defaults(run=_by("spof"))
+    parser.set_defaults(run=_by("commands.spof"))
 
 
 def _place_arguments(parser: argparse.ArgumentParser, as_json: str) -> None:
@@ -389,7 +385,7 @@ def configure_cost(parser: argparse.ArgumentParser) -> None:
         help="a price list in TOML (default: the shipped example prices)",
     )
     _place_arguments(parser, "print the results as JSON")
-    parser.set_defaults(run=_by("cost"))
+    parser.set_defaults(run=_by("commands.cost"))
 
 
 def configure_sustained(parser: argparse.ArgumentParser) -> None:
@@ -434,7 +430,7 @@ def configure_sustained(parser: argparse.ArgumentParser) -> None:
         "with code 1 if throughput falls below 80 percent or an accepted order is "
         "lost",
     )
-    parser.set_defaults(run=_by("sustained"))
+    parser.set_defaults(run=_by("commands.sustained"))
 
 
 def configure_faults(parser: argparse.ArgumentParser) -> None:
@@ -445,76 +441,3 @@ def configure_faults(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--json", action="store_true", help="print as JSON")
     parser.set_defaults(run=_by("faults.injector"))
-
-
-PLAIN_PERIOD_S = 10.0
-WIDTH = 78
-BAR_WIDTH = 16
-
-
-class Terminal:
-    """Prints progress to standard error, which leaves standard output for results.
-
-    On a terminal, one status line is updated in place. It has a progress bar once
-    `done_s` is set. If the output is redirected, a new line is printed occasionally.
-
-        terminal = Terminal()
-        terminal("trial 3 of 18")  # replaces the status line
-        terminal.say("done")  # prints a permanent line
-    """
-
-    def __init__(self, stream: TextIO | None = None) -> None:
-        self._stream = sys.stderr if stream is None else stream
-        self._is_terminal = self._stream.isatty()
-        self._began_s = time.monotonic()
-        self._last_plain_s = float("-inf")
-        self.prefix = ""
-        self.done_s: float | None = None
-        """The expected finishing time, on the `time.monotonic` clock."""
-
-    def __call__(self, text: str) -> None:
-        """Replace the status line with `text`. If the output is not a terminal, print
-        at most one line every PLAIN_PERIOD_S seconds instead.
-        """
-        if self._is_terminal:
-            self._rewrite(f"{self._head(self._bar())}{text}")
-            return
-        now_s = time.monotonic()
-        if now_s - self._last_plain_s >= PLAIN_PERIOD_S:
-            self._last_plain_s = now_s
-            self.say(text)
-
-    def note(self, text: str) -> None:
-        """Report a step that is not a result. A terminal shows it in the status line,
-        and redirected output always gets a line.
-        """
-        (self if self._is_terminal else self.say)(text)
-
-    def say(self, text: str) -> None:
-        """Print a permanent line."""
-        if self._is_terminal:
-            self._rewrite("")
-            self._stream.write("\r")
-        print(f"{self._head()}{text}", file=self._stream, flush=True)
-
-    def _rewrite(self, line: str) -> None:
-        width = shutil.get_terminal_size((WIDTH + 1, 0)).columns - 1
-        self._stream.write("\r" + line[:width].ljust(width))
-        self._stream.flush()
-
-    def _bar(self) -> str:
-        """Return a bar that shows the elapsed fraction of the expected duration."""
-        if not self.prefix or self.done_s is None:
-            return ""
-        elapsed_s = time.monotonic() - self._began_s
-        share = elapsed_s / max(self.done_s - self._began_s, elapsed_s, 1.0)
-        return f"|{'#' * min(BAR_WIDTH - 1, int(share * BAR_WIDTH)):-<{BAR_WIDTH}}| "
-
-    def _head(self, bar: str = "") -> str:
-        """Return a line's prefix: elapsed time, remaining time and current activity."""
-        now_s = time.monotonic()
-        elapsed_s = int(now_s - self._began_s)
-        head = f"[{elapsed_s // 60}:{elapsed_s % 60:02d}] {bar}"
-        if self.prefix and self.done_s is not None:
-            head += f"{max(1, round((self.done_s - now_s) / 60))} min left, "
-        return head + self.prefix

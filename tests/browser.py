@@ -26,7 +26,7 @@ from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.remote.webelement import WebElement
 from selenium.webdriver.support.wait import WebDriverWait
 
-from chandlery.bench.browser import DRIVER, open_chromium
+from chandlery.bench.running.browser import DRIVER, open_chromium
 from tests.programs import require
 
 DEADLINE_S = 90.0

@@ -120,7 +120,7 @@ def require(*names: str) -> None:
 
 
 def _require_chromium() -> None:
-    from chandlery.bench.browser import browser_paths
+    from chandlery.bench.running.browser import browser_paths
 
     try:
         browser_paths()
@@ -253,7 +253,7 @@ def _all_of_debian() -> None:
 
 
 def _debian() -> None:
-    from chandlery.bench.browser import browser_paths
+    from chandlery.bench.running.browser import browser_paths
 
     try:
         browser_paths()

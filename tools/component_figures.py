@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from chandlery.bench.document import number
+from chandlery.bench.results.document import number
 from chandlery.bench.results.folder import write_json
 from tools import devchain_figures, engine_figures, history_figures
 

@@ -40,7 +40,7 @@ from urllib.request import Request, urlopen
 
 from chandlery.bench.clients.chain import nonces_of, read_fees, read_funders
 from chandlery.bench.clients.nodes import Nodes
-from chandlery.bench.sustained import price_at, sign_order, threads_of
+from chandlery.bench.commands.sustained import price_at, sign_order, threads_of
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet

@@ -24,7 +24,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from chandlery.bench.session import SteadyLoad, SteadySession, run_loop, steady_load
+from chandlery.bench.running.session import (
+    SteadyLoad,
+    SteadySession,
+    run_loop,
+    steady_load,
+)
 from chandlery.common.jsonrpc import call
 from chandlery.common.relay import LinkConditions
 

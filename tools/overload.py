@@ -39,20 +39,17 @@ from chandlery.bench.analysis.sweep import (
     settled_rates,
 )
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.campaign import run_probe
-from chandlery.bench.cli import Terminal
 from chandlery.bench.clients.control import Control
-from chandlery.bench.results.folder import NS_PER_S, RawTrial, read_trial
-from chandlery.bench.session import run_loop
+from chandlery.bench.progress import Terminal
+from chandlery.bench.results.history import RawTrial, read_trial
+from chandlery.bench.results.samples import NS_PER_S
+from chandlery.bench.running.campaign import run_probe
+from chandlery.bench.running.preload import give_past
+from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, Running
-from chandlery.bench.trial import TrialPlan, give_past, run_trial
-from chandlery.bench.workload.scenario import (
-    Scenario,
-    SessionKind,
-    find_scenario,
-    load_scenario,
-    trial_scenario,
-)
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.bench.workload.scenario import Scenario, SessionKind, trial_scenario
 
 SILENCE_MAX_S = 5.0
 """Longest allowed time between blocks. At the default settings, a longer gap means that

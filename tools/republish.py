@@ -21,20 +21,6 @@ from chandlery.bench.analysis.run import (
     read_run,
     values_of,
 )
-from chandlery.bench.document import (
-    NOT_AVAILABLE,
-    Block,
-    Bullets,
-    Row,
-    Section,
-    Table,
-    Text,
-    as_markdown,
-    listed,
-    milliseconds,
-    number,
-    quantile_name,
-)
 from chandlery.bench.report.answer import plain_name
 from chandlery.bench.report.headline import (
     FAULT_NAMES,
@@ -54,6 +40,20 @@ from chandlery.bench.report.page import (
 from chandlery.bench.report.sections import QUESTION, count_cell, repetition_of
 from chandlery.bench.report.throughput import allowance_sentence, throughput_cell
 from chandlery.bench.report.trust import trust_table
+from chandlery.bench.results.document import (
+    NOT_AVAILABLE,
+    Block,
+    Bullets,
+    Row,
+    Section,
+    Table,
+    Text,
+    as_markdown,
+    listed,
+    milliseconds,
+    number,
+    quantile_name,
+)
 from chandlery.bench.results.folder import RunFolder, read_json
 
 ROOT = Path(__file__).parents[1]

@@ -26,17 +26,12 @@ from pathlib import Path
 from typing import IO, Any
 
 from chandlery.bench.analysis.run import FIGURES
-from chandlery.bench.campaign import expected_minutes
+from chandlery.bench.commands.runs import conditions
 from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.results.folder import (
-    MANIFEST,
-    machine_facts,
-    package_versions,
-    read_json,
-    write_json,
-)
-from chandlery.bench.runs import conditions
-from chandlery.bench.workload.scenario import find_scenario, load_scenario
+from chandlery.bench.results.folder import MANIFEST, read_json, write_json
+from chandlery.bench.results.machine import machine_facts, package_versions
+from chandlery.bench.running.campaign import expected_minutes
+from chandlery.bench.workload.reading import find_scenario, load_scenario
 from tools import republish
 from tools.republish import ROOT, SCENARIOS
 

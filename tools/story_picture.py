@@ -18,7 +18,7 @@ from urllib.request import Request, urlopen
 from selenium.webdriver import Chrome, Keys
 from selenium.webdriver.common.by import By
 
-from chandlery.bench.browser import close_chromium, open_chromium
+from chandlery.bench.running.browser import close_chromium, open_chromium
 from chandlery.common.timing import wait_until
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"

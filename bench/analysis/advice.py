@@ -33,9 +33,9 @@ from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult, values_of
 from chandlery.bench.analysis.statistics import TRIALS_MIN, Finding, compare
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.declared import BFT
 from chandlery.bench.results.descriptor import PLACE, Descriptor
 from chandlery.bench.results.folder import BY_COMMAND
+from chandlery.bench.workload.declared import BFT
 from chandlery.bench.workload.scenario import loads_of
 
 CLEAR_RATIO_MIN = 2.0
@@ -415,7 +415,7 @@ def _is_only(
         parts = len(descriptor.components), len(descriptor.endpoints)
         return max(*parts, validators_of(descriptor)) == 1
     if fault.role == PLACE:
-        from chandlery.bench.sites import roles_only_in
+        from chandlery.bench.workload.sites import roles_only_in
 
         roles = {part.name: part.role for part in descriptor.components}
         return bool(roles_only_in(result.scenario.sites, roles, fault.component))

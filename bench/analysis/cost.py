@@ -22,7 +22,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Annotated, Any
 
-from chandlery.bench.document import (
+from chandlery.bench.errors import BenchError, Fields, nearest, reading
+from chandlery.bench.results.descriptor import COMPONENT_ROLES
+from chandlery.bench.results.document import (
     Block,
     Bullets,
     Code,
@@ -36,8 +38,6 @@ from chandlery.bench.document import (
     number,
     number_cell,
 )
-from chandlery.bench.errors import BenchError, Fields, nearest, reading
-from chandlery.bench.results.descriptor import COMPONENT_ROLES
 from chandlery.bench.results.folder import plain, read_typed, write_json
 from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.settings import Within

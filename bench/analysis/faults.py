@@ -41,7 +41,8 @@ from chandlery.bench.analysis.statistics import (
     window_width_s,
     worst_share,
 )
-from chandlery.bench.results.folder import NS_PER_MS, NS_PER_S, RawTrial, Record
+from chandlery.bench.results.history import RawTrial
+from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, Record
 from chandlery.bench.workload.scenario import Objective, Scenario
 
 # A target counts as selling again if any of this many most recent order requests

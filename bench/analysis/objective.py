@@ -25,7 +25,8 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from chandlery.bench.analysis.statistics import rank_quantile_ms
-from chandlery.bench.results.folder import NS_PER_S, Record, chosen
+from chandlery.bench.results.history import chosen
+from chandlery.bench.results.samples import NS_PER_S, Record
 from chandlery.bench.workload.scenario import Objective
 
 OWN_ERRORS = {

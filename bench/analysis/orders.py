@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from chandlery.bench.results.folder import Audit, OrderFact, Outcome, Record, Witness
+from chandlery.bench.results.samples import Audit, OrderFact, Outcome, Record, Witness
 
 WRONG = ("lost", "duplicated", "unexpected", "altered")
 OPEN = ("recovered", "unknown")

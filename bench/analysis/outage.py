@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import NamedTuple
 
-from chandlery.bench.results.folder import NS_PER_S, Record
+from chandlery.bench.results.samples import NS_PER_S, Record
 
 ORDER = "place_order"
 RECOVERED_S = 5.0

@@ -62,16 +62,16 @@ from chandlery.bench.results.folder import (
     RunFolder,
     plain,
     read_json,
-    read_trial,
     restored,
 )
+from chandlery.bench.results.history import read_trial
+from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import (
     Objective,
     Scenario,
     faults_for,
     loads_of,
     own_scenario,
-    parse_scenario,
 )
 from chandlery.common.documents import read_text
 

@@ -30,7 +30,7 @@ from chandlery.bench.analysis.statistics import (
     SLOWDOWN_MAX,
     rank_quantile_ms,
 )
-from chandlery.bench.document import (
+from chandlery.bench.results.document import (
     Block,
     Bullets,
     Heading,
@@ -41,15 +41,9 @@ from chandlery.bench.document import (
     plural,
     seconds,
 )
-from chandlery.bench.document import Cell as TableCell
-from chandlery.bench.results.folder import (
-    KINDS,
-    Act,
-    Record,
-    plain,
-    read_typed,
-    write_json,
-)
+from chandlery.bench.results.document import Cell as TableCell
+from chandlery.bench.results.folder import plain, read_typed, write_json
+from chandlery.bench.results.samples import KINDS, Act, Record
 
 NOTICEABLE_MS = 250.0
 # Minimum number of failed requests for the verdict "stops"; one failure is not proof.

@@ -25,7 +25,8 @@ from chandlery.bench.analysis.objective import PAUSE_SHARE, judge
 from chandlery.bench.analysis.statistics import LatencyHistogram, rank_quantile_ms
 from chandlery.bench.analysis.trial import USUAL, Gate, LimitHit, gates, hits_of
 from chandlery.bench.results.allowance import SERVER_CORES
-from chandlery.bench.results.folder import NS_PER_S, RawTrial, Record
+from chandlery.bench.results.history import RawTrial
+from chandlery.bench.results.samples import NS_PER_S, Record
 from chandlery.bench.workload.scenario import KneeSearch, Scenario, probe_scenario
 
 HALVINGS_DOWN = 4

@@ -36,23 +36,17 @@ from chandlery.bench.analysis.statistics import (
     rank_quantile_ms,
     summarize,
 )
-from chandlery.bench.results.folder import (
-    HEAL_FAILED,
-    HOST_SILENCE_S,
-    INJECT_FAILED,
-    NS_PER_S,
-    RawTrial,
-    Record,
-    chosen,
-)
+from chandlery.bench.results.folder import HEAL_FAILED, HOST_SILENCE_S, INJECT_FAILED
+from chandlery.bench.results.history import RawTrial, chosen
+from chandlery.bench.results.samples import NS_PER_S, Record
 from chandlery.bench.workload.scenario import (
     DECLARED,
     HOURS,
     Phases,
     Scenario,
     Validity,
-    shard_of,
 )
+from chandlery.bench.workload.schedule import shard_of
 
 HOST_SILENCE_S_MAX = 5.0
 """Maximum time for which a host of a cluster may leave a ping unanswered."""

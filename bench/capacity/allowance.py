@@ -25,7 +25,7 @@ from chandlery.bench.capacity.quota import (
     prepare_quota,
 )
 from chandlery.bench.results.allowance import AFFINITY, QUOTA, Allowance
-from chandlery.bench.results.folder import usable_cores
+from chandlery.bench.results.machine import usable_cores
 from chandlery.common.processes.meter import read_table
 
 TOPOLOGY = Path("/sys/devices/system/cpu")

@@ -39,8 +39,9 @@ from chandlery.bench.clients.interface import (
 from chandlery.bench.clients.nodes import RETURNS_MAX, STILL_S, CatchUp
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.folder import Audit, OrderFact, Outcome, Witness
-from chandlery.bench.workload.scenario import WRITES, Session, sealed_address
+from chandlery.bench.results.samples import Audit, OrderFact, Outcome, Witness
+from chandlery.bench.workload.scenario import WRITES
+from chandlery.bench.workload.schedule import Session, sealed_address
 from chandlery.common.dns import TIMEOUT_S, resolve
 from chandlery.common.documents import Unreadable, read_json
 from chandlery.common.processes.placement import ACCESS_HEADER

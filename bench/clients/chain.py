@@ -56,10 +56,11 @@ from chandlery.bench.clients.nodes import (
     all_reach,
     newest_height,
 )
-from chandlery.bench.declared import Limits
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import Audit, Outcome
-from chandlery.bench.workload.scenario import WRITES, Session, sealed_address
+from chandlery.bench.results.samples import Audit, Outcome
+from chandlery.bench.workload.declared import Limits
+from chandlery.bench.workload.scenario import WRITES
+from chandlery.bench.workload.schedule import Session, sealed_address
 from chandlery.common.documents import Unreadable, read_json
 from chandlery.common.keystore import private_keys
 

@@ -40,8 +40,8 @@ from chandlery.bench.clients.nodes import (
     newest_height,
 )
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import OrderFact, Witness
-from chandlery.bench.workload.scenario import Session, sealed_address
+from chandlery.bench.results.samples import OrderFact, Witness
+from chandlery.bench.workload.schedule import Session, sealed_address
 from chandlery.common.ethereum import rlp, secp256k1
 from chandlery.common.ethereum.keccak import keccak256
 from chandlery.common.rpc_limits import RATE

@@ -21,7 +21,7 @@ import aiohttp
 import psutil
 
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import usable_cores
+from chandlery.bench.results.machine import usable_cores
 from chandlery.common.documents import Unreadable, read_json
 from chandlery.common.processes import children as errors
 from chandlery.common.processes import control

@@ -23,9 +23,9 @@ from chandlery.bench.clients.interface import (
 )
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import FOLLOWER, Descriptor
-from chandlery.bench.results.folder import Audit, OrderFact, Outcome
-from chandlery.bench.workload.scenario import (
-    CLIENTS,
+from chandlery.bench.results.samples import Audit, OrderFact, Outcome
+from chandlery.bench.workload.scenario import CLIENTS
+from chandlery.bench.workload.schedule import (
     Session,
     counted_inside,
     customer_of,

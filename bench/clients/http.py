@@ -25,7 +25,7 @@ import orjson
 
 from chandlery.bench.clients.interface import Answer
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import Outcome
+from chandlery.bench.results.samples import Outcome
 from chandlery.common.rpc_limits import retry_after_s
 from chandlery.common.showing import shown_text, shown_url
 

@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from chandlery.bench.results.folder import Audit, Outcome
-from chandlery.bench.workload.scenario import Session, Step
+from chandlery.bench.results.samples import Audit, Outcome
+from chandlery.bench.workload.schedule import Session, Step
 
 Progress = Callable[[str], None]
 

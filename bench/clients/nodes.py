@@ -33,8 +33,8 @@ import orjson
 from chandlery.bench.clients.failover import Endpoints
 from chandlery.bench.clients.http import HttpClient, Reply, RequestFailed
 from chandlery.bench.clients.limits import Hits, NodeLimits
-from chandlery.bench.declared import NO_LIMITS, Limits
 from chandlery.bench.errors import BenchError
+from chandlery.bench.workload.declared import NO_LIMITS, Limits
 from chandlery.bench.workload.scenario import CLIENTS
 from chandlery.common.rpc_limits import (
     BATCH,

@@ -24,7 +24,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
 from chandlery.bench.faults.effects import drop_packets
 from chandlery.bench.load.actors import Actor, import_distributed
-from chandlery.bench.results.folder import machine_facts, package_versions
+from chandlery.bench.results.machine import machine_facts, package_versions
 from chandlery.bench.targets.launch import (
     POLL_S,
     START_TIMEOUT_S,

@@ -27,7 +27,6 @@ import tomlkit
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.cluster.host import FOLDER, HostAgent, Launch
 from chandlery.bench.cluster.preflight import ClusterPlan
-from chandlery.bench.document import plural
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.equipment import Equipment
 from chandlery.bench.load.actors import connected
@@ -38,6 +37,7 @@ from chandlery.bench.results.descriptor import (
     load_descriptor,
     parse_descriptor,
 )
+from chandlery.bench.results.document import plural
 from chandlery.bench.targets.launch import (
     ACCOUNTS,
     INIT_TIMEOUT_S,

@@ -11,7 +11,6 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
-from chandlery.bench.document import listed, plural
 from chandlery.bench.errors import nearest, shown
 from chandlery.bench.results.descriptor import (
     COMPONENT_ROLES,
@@ -21,6 +20,7 @@ from chandlery.bench.results.descriptor import (
     WEB_SERVERS_MAX,
     ComponentRoles,
 )
+from chandlery.bench.results.document import listed, plural
 from chandlery.bench.workload.scenario import GENERATOR, HostChoice
 
 Wishes = Mapping[str, Sequence[str]]

@@ -19,16 +19,16 @@ from urllib.parse import urlsplit
 
 import psutil
 
-from chandlery.bench.cli import Terminal
 from chandlery.bench.cluster import placing
 from chandlery.bench.cluster.host import HostAgent, Route, routes_to
-from chandlery.bench.document import listed, plural
 from chandlery.bench.errors import BenchError, nearest
-from chandlery.bench.fault_kinds import KIND_BY_NAME, Tool, kinds_using
 from chandlery.bench.load.actors import Actors, connected
 from chandlery.bench.load.workers import WorkerSettings, measure_offset
+from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import load_descriptor
+from chandlery.bench.results.document import listed, plural
 from chandlery.bench.targets.spec import PROVEN, TargetSpec, components_of
+from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, Tool, kinds_using
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.settings import Problems
 from chandlery.common.processes.placement import Placement

@@ -33,7 +33,7 @@ from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.devices import compiled, no_clocks
 from chandlery.bench.faults.equipment import Places, Relays
 from chandlery.bench.results.descriptor import Descriptor, Endpoint
-from chandlery.bench.sites import SITES_MAX, Site, by_distance
+from chandlery.bench.workload.sites import SITES_MAX, Site, by_distance
 from chandlery.common.ports import LOOPBACK
 from chandlery.common.wires import Wires
 

@@ -16,12 +16,12 @@ from functools import partial
 
 from chandlery.bench.clients.control import ComponentState, Control
 from chandlery.bench.errors import BenchError
-from chandlery.bench.fault_kinds import MACHINE_LOSS, Tool
 from chandlery.bench.faults.cgroups import Cgroups, PacketDirection
 from chandlery.bench.faults.devices import FsyncErrors, family_of
 from chandlery.bench.faults.equipment import Equipment, Relays
 from chandlery.bench.faults.processes import POLL_S, Hold, state_of
 from chandlery.bench.results.descriptor import Link
+from chandlery.bench.workload.fault_kinds import MACHINE_LOSS, Tool
 from chandlery.common.relay import LinkConditions
 
 DELAY_S = 0.1

@@ -20,7 +20,6 @@ from typing import Any
 
 from chandlery.bench.clients.control import Control, ControlError
 from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.fault_kinds import KIND_BY_NAME, VALIDATOR_TOOLS, Scope, Tool
 from chandlery.bench.faults.cgroups import no_cgroups, no_fsyncs
 from chandlery.bench.faults.devices import no_clocks, no_disks, no_strace
 from chandlery.bench.faults.effects import Injection
@@ -29,6 +28,12 @@ from chandlery.bench.faults.equipment import Places as Places
 from chandlery.bench.faults.equipment import Relays as Relays
 from chandlery.bench.faults.processes import POLL_S, RUNNING_TIMEOUT_S, RestartFailed
 from chandlery.bench.results.descriptor import Descriptor
+from chandlery.bench.workload.fault_kinds import (
+    KIND_BY_NAME,
+    VALIDATOR_TOOLS,
+    Scope,
+    Tool,
+)
 
 KINDS = tuple(KIND_BY_NAME)
 """The kinds of faults that `chandlery bench spof` may inject."""

@@ -25,7 +25,6 @@ import aiohttp
 
 from chandlery.bench.clients.control import Control, ControlError, primary_locator
 from chandlery.bench.errors import BenchError
-from chandlery.bench.fault_kinds import MACHINE_LOSS, Tool
 from chandlery.bench.faults.cgroups import Cgroups
 from chandlery.bench.faults.effects import Injection
 from chandlery.bench.faults.equipment import Equipment
@@ -38,6 +37,7 @@ from chandlery.bench.results.descriptor import (
     drawn_part,
     label_of,
 )
+from chandlery.bench.workload.fault_kinds import MACHINE_LOSS, Tool
 from chandlery.common.processes.control import ComponentState, folder_of
 
 __all__ = ["Observer", "label_of"]

@@ -16,21 +16,14 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from chandlery.bench.document import milliseconds
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.injector import FaultInjector
 from chandlery.bench.live.failures import Failures
 from chandlery.bench.live.shoppers import NOTICED_S, Shoppers
-from chandlery.bench.results.folder import (
-    BY_HAND,
-    NOW,
-    NS_PER_S,
-    PLACES,
-    WHOLE,
-    read_json,
-    read_lines,
-)
-from chandlery.bench.workload.scenario import shard_of
+from chandlery.bench.results.document import milliseconds
+from chandlery.bench.results.folder import BY_HAND, NOW, PLACES, WHOLE, read_json
+from chandlery.bench.results.samples import NS_PER_S, read_lines
+from chandlery.bench.workload.schedule import shard_of
 
 POLL_S = 0.2
 LATELY_S = 20.0

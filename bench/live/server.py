@@ -24,12 +24,12 @@ from typing import Any, ClassVar
 import orjson
 from aiohttp import web
 
-from chandlery.bench.cli import Terminal
 from chandlery.bench.errors import BenchError
 from chandlery.bench.live.failures import Failures, failures_in
 from chandlery.bench.live.picture import ACTIONS as ACTIONS
 from chandlery.bench.live.picture import Observer
 from chandlery.bench.live.shoppers import Shoppers
+from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import drawing_of, plain_name_of
 from chandlery.bench.results.folder import (
     BY_HAND,

@@ -31,13 +31,8 @@ from chandlery.bench.analysis.outage import (
     measure_outage,
 )
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import (
-    HISTORY,
-    INTERRUPTED,
-    NOW,
-    NS_PER_S,
-    read_json,
-)
+from chandlery.bench.results.folder import HISTORY, NOW, read_json
+from chandlery.bench.results.samples import INTERRUPTED, NS_PER_S
 
 BUY = "place_order"
 # Two limits, in seconds, for requests that the load generator sends behind schedule. At

@@ -47,7 +47,7 @@ from chandlery.bench.analysis.statistics import rank_quantile_ms
 from chandlery.bench.clients.http import HttpClient
 from chandlery.bench.clients.interface import Adapter, Answer, Operation, Progress
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import (
+from chandlery.bench.results.samples import (
     INTERRUPTED,
     NS_PER_MS,
     NS_PER_S,
@@ -56,7 +56,8 @@ from chandlery.bench.results.folder import (
     Outcome,
     Record,
 )
-from chandlery.bench.workload.scenario import RetryRule, Scenario, Session
+from chandlery.bench.workload.scenario import RetryRule, Scenario
+from chandlery.bench.workload.schedule import Session
 from chandlery.common.installed import PYTHON_MODULE
 
 CLOCK_MONOTONIC = 1

@@ -67,22 +67,18 @@ from chandlery.bench.load.generator import (
     new_loop,
 )
 from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.folder import (
-    ELSEWHERE,
-    HISTORY,
-    IN_CLUSTER,
-    LAG,
+from chandlery.bench.results.folder import ELSEWHERE, HISTORY, IN_CLUSTER, LAG
+from chandlery.bench.results.machine import cpu_model, usable_cores
+from chandlery.bench.results.samples import (
     NS_PER_MS,
     NS_PER_S,
     LineWriter,
     Record,
-    cpu_model,
     iterate_records,
     read_lines,
-    usable_cores,
 )
-from chandlery.bench.workload.scenario import (
-    Scenario,
+from chandlery.bench.workload.scenario import Scenario
+from chandlery.bench.workload.schedule import (
     customer_of,
     customers_in,
     plan_inside,

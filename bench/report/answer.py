@@ -20,11 +20,11 @@ from chandlery.bench.analysis.advice import (
 )
 from chandlery.bench.analysis.failover import experiments_of
 from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult
-from chandlery.bench.document import listed, number, plural
 from chandlery.bench.report.headline import experiment_name, offered_per_s, stall_text
 from chandlery.bench.report.ratios import bracketed, comparable_metrics, pair_of
 from chandlery.bench.report.throughput import ranking_sentence
 from chandlery.bench.results.descriptor import plain_name_of
+from chandlery.bench.results.document import listed, number, plural
 
 COMPARED = {
     "order_latency_ms_p50": "the median order latency",

@@ -16,15 +16,6 @@ from chandlery.bench.analysis.run import RunResult, TargetResult, pooled
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.sweep import ProbeResult, by_rate, lead_of
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.document import (
-    NOT_MEASURED,
-    Chart,
-    Row,
-    Table,
-    milliseconds,
-    number,
-    quantile_name,
-)
 from chandlery.bench.report.headline import experiment_name, outage_cell
 from chandlery.bench.report.plot import (
     GREY,
@@ -37,6 +28,15 @@ from chandlery.bench.report.plot import (
     stacked_svg,
 )
 from chandlery.bench.report.throughput import latency_limits
+from chandlery.bench.results.document import (
+    NOT_MEASURED,
+    Chart,
+    Row,
+    Table,
+    milliseconds,
+    number,
+    quantile_name,
+)
 
 # These colours are distinguishable for colour-blind readers, on both white and
 # near-black backgrounds. They are adapted from the Okabe-Ito palette.

@@ -20,12 +20,12 @@ from chandlery.bench.analysis.run import (
 from chandlery.bench.analysis.statistics import LatencySummary
 from chandlery.bench.analysis.sweep import ProbeResult
 from chandlery.bench.analysis.trial import ComponentCost, OperationResult, TrialResult
-from chandlery.bench.document import quantile_name
 from chandlery.bench.report.answer import answer
 from chandlery.bench.report.limits import executors, running_elsewhere
 from chandlery.bench.report.ratios import Pair, pairs
 from chandlery.bench.report.scaling import projection_figures
 from chandlery.bench.report.throughput import latency_limits, servers_of
+from chandlery.bench.results.document import quantile_name
 
 OF_CLUSTER = ("cluster", "lost_workers")
 OF_TRIAL = ("trial", "load", "repetition", "seed", "valid")

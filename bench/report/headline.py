@@ -19,7 +19,17 @@ from chandlery.bench.analysis.run import (
 )
 from chandlery.bench.analysis.sweep import by_rate
 from chandlery.bench.analysis.trial import TrialResult
-from chandlery.bench.document import (
+from chandlery.bench.report.ratios import bracketed
+from chandlery.bench.report.throughput import (
+    latency_limits,
+    limit_cell,
+    per_server_cell,
+    servers_cell,
+    throughput_cell,
+)
+from chandlery.bench.report.trust import trust_of
+from chandlery.bench.results.descriptor import PLACE
+from chandlery.bench.results.document import (
     NOT_AVAILABLE,
     NOT_MEASURED,
     Cell,
@@ -32,17 +42,7 @@ from chandlery.bench.document import (
     quantile_name,
     seconds,
 )
-from chandlery.bench.fault_kinds import KIND_BY_NAME, MACHINE_LOSS
-from chandlery.bench.report.ratios import bracketed
-from chandlery.bench.report.throughput import (
-    latency_limits,
-    limit_cell,
-    per_server_cell,
-    servers_cell,
-    throughput_cell,
-)
-from chandlery.bench.report.trust import trust_of
-from chandlery.bench.results.descriptor import PLACE
+from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, MACHINE_LOSS
 
 FAULT_NAMES = {name: kind.label for name, kind in KIND_BY_NAME.items()}
 REGION_FAULT_NAMES = {

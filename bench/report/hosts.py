@@ -5,7 +5,7 @@ from statistics import median
 from typing import Any
 
 from chandlery.bench.analysis.run import RunResult, TargetResult
-from chandlery.bench.document import (
+from chandlery.bench.results.document import (
     Block,
     Bullets,
     Group,

@@ -14,12 +14,18 @@ from chandlery.bench.analysis.statistics import (
     ranks_among,
 )
 from chandlery.bench.analysis.trial import Busy, TrialResult
-from chandlery.bench.document import listed, milliseconds, number, percent, plural
 from chandlery.bench.report.hosts import cluster_caveats, cluster_of
 from chandlery.bench.report.ratios import pairs
 from chandlery.bench.report.throughput import allowance_caveat
 from chandlery.bench.report.trust import weakness
 from chandlery.bench.results.descriptor import CHECKED_EVERY_S, DETECTION
+from chandlery.bench.results.document import (
+    listed,
+    milliseconds,
+    number,
+    percent,
+    plural,
+)
 from chandlery.bench.results.folder import BY_COMMAND, ELSEWHERE, SHELF_CPU_MS
 
 MAIN_LIMITS_MAX = 5

@@ -29,20 +29,6 @@ from chandlery.bench.analysis.run import (
     read_run,
     save_results,
 )
-from chandlery.bench.document import (
-    Block,
-    Bullets,
-    Chart,
-    Heading,
-    Section,
-    Table,
-    Text,
-    as_html,
-    as_lines,
-    as_markdown,
-    listed,
-    plural,
-)
 from chandlery.bench.report.answer import advice_of, answer, is_smoke_run, problems_of
 from chandlery.bench.report.charts import (
     PUBLISHED_SVGS,
@@ -58,6 +44,20 @@ from chandlery.bench.report.limits import main_limits
 from chandlery.bench.report.scaling import is_scaling_run, scaling_chart, scaling_table
 from chandlery.bench.report.sections import place_lines, sections_of
 from chandlery.bench.results.descriptor import drawing_of
+from chandlery.bench.results.document import (
+    Block,
+    Bullets,
+    Chart,
+    Heading,
+    Section,
+    Table,
+    Text,
+    as_html,
+    as_lines,
+    as_markdown,
+    listed,
+    plural,
+)
 from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
 
 SMOKE_RUN = "Smoke run: one trial per target"

@@ -14,7 +14,7 @@ from chandlery.bench.analysis.run import (
     values_of,
 )
 from chandlery.bench.analysis.statistics import Finding, Interval, Verdict, compare
-from chandlery.bench.document import NOT_AVAILABLE, Cell, Row, Table, number
+from chandlery.bench.results.document import NOT_AVAILABLE, Cell, Row, Table, number
 
 FINDINGS = {finding: finding.value for finding in Finding} | {
     Finding.UNDISTINGUISHED: "not significant",

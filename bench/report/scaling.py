@@ -24,19 +24,6 @@ from chandlery.bench.analysis.run import (
     values_of,
 )
 from chandlery.bench.analysis.sweep import by_rate
-from chandlery.bench.document import (
-    NOT_AVAILABLE,
-    Block,
-    Chart,
-    Group,
-    Heading,
-    Row,
-    Section,
-    Table,
-    Text,
-    number,
-    plural,
-)
 from chandlery.bench.report.charts import (
     PALETTE,
     SCALING_SVG,
@@ -52,6 +39,19 @@ from chandlery.bench.report.throughput import (
     servers_cell,
     standard_servers,
     throughput_cell,
+)
+from chandlery.bench.results.document import (
+    NOT_AVAILABLE,
+    Block,
+    Chart,
+    Group,
+    Heading,
+    Row,
+    Section,
+    Table,
+    Text,
+    number,
+    plural,
 )
 from chandlery.bench.workload.scenario import loads_of
 

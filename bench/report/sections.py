@@ -17,29 +17,6 @@ from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.sweep import ProbeResult, bottleneck_of
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
-from chandlery.bench.document import (
-    FIGURE_NAMES,
-    NOT_AVAILABLE,
-    NOT_MEASURED,
-    Block,
-    Bullets,
-    Cell,
-    Chart,
-    Code,
-    Folded,
-    Group,
-    Heading,
-    Row,
-    Section,
-    Table,
-    Text,
-    milliseconds,
-    number,
-    number_cell,
-    percent,
-    quantile_name,
-    seconds,
-)
 from chandlery.bench.report import charts
 from chandlery.bench.report.answer import plain_name
 from chandlery.bench.report.headline import (
@@ -68,11 +45,34 @@ from chandlery.bench.report.scaling import (
 )
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.descriptor import Descriptor, drawn_places
+from chandlery.bench.results.document import (
+    FIGURE_NAMES,
+    NOT_AVAILABLE,
+    NOT_MEASURED,
+    Block,
+    Bullets,
+    Cell,
+    Chart,
+    Code,
+    Folded,
+    Group,
+    Heading,
+    Row,
+    Section,
+    Table,
+    Text,
+    milliseconds,
+    number,
+    number_cell,
+    percent,
+    quantile_name,
+    seconds,
+)
 from chandlery.bench.results.folder import PACKETS, RELAY
 from chandlery.bench.workload.scenario import loads_of
 
 if TYPE_CHECKING:
-    from chandlery.bench.sites import Placement
+    from chandlery.bench.workload.sites import Placement
 
 QUESTION = (
     "A chain is needed only if no single operator may be able to change, forge or drop "
@@ -673,7 +673,7 @@ def standing_lines(result: RunResult) -> list[str]:
 def _placed(
     result: RunResult,
 ) -> "Iterator[tuple[TargetResult, Descriptor, Placement]]":
-    from chandlery.bench.sites import placement
+    from chandlery.bench.workload.sites import placement
 
     for target in result.measured:
         if target.descriptor is not None and target.descriptor.components:

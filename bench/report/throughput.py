@@ -14,8 +14,8 @@ from chandlery.bench.analysis.sweep import (
     capacity_from,
     undecided_reason,
 )
-from chandlery.bench.document import NOT_MEASURED, number, plural
 from chandlery.bench.results.allowance import QUOTA, Allowance
+from chandlery.bench.results.document import NOT_MEASURED, number, plural
 from chandlery.bench.workload.scenario import Scenario
 
 QUOTA_CAVEAT = (

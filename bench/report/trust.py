@@ -15,8 +15,8 @@ from dataclasses import dataclass
 
 from chandlery.bench.analysis.advice import is_bft, liars_survived, validators_of
 from chandlery.bench.analysis.run import RunResult
-from chandlery.bench.document import Table, listed
 from chandlery.bench.results.descriptor import Descriptor
+from chandlery.bench.results.document import Table, listed
 
 # Roles that are not a single point of failure even with one instance. If the cache
 # fails, reads go to the database and are only slower.

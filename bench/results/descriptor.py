@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import urlsplit
 
-from chandlery.bench.declared import Consensus, Limits
 from chandlery.bench.errors import BenchError, Fields, reading, shown
+from chandlery.bench.workload.declared import Consensus, Limits
 from chandlery.common.documents import read_json
 from chandlery.common.settings import Within
 from chandlery.common.showing import shown_url
 
 if TYPE_CHECKING:
-    from chandlery.bench.sites import Site
+    from chandlery.bench.workload.sites import Site
 
 SCHEMA = 1
 # The key in `Descriptor.software` that describes the target's failure detection
@@ -397,7 +397,7 @@ def drawn_places(
     """Return each site's coordinates, if known, and its components, for
     `bench/live/static/map.js`.
     """
-    from chandlery.bench.sites import cities
+    from chandlery.bench.workload.sites import cities
 
     def position(name: str) -> list[float] | None:
         city = cities().get(name)

@@ -38,7 +38,6 @@ from chandlery.bench.clients.control import Control, ControlError, primary_locat
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal
 from chandlery.bench.errors import BenchError
-from chandlery.bench.fault_kinds import CGROUP_KINDS, Tool, kinds_requiring, kinds_using
 from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
 from chandlery.bench.faults.devices import Clocks, SmallDisk, no_clocks, no_disks
 from chandlery.bench.faults.equipment import Equipment, Relays
@@ -49,6 +48,12 @@ from chandlery.bench.results.descriptor import (
     load_descriptor,
 )
 from chandlery.bench.targets.spec import PROVEN, TargetSpec, components_of, parse_target
+from chandlery.bench.workload.fault_kinds import (
+    CGROUP_KINDS,
+    Tool,
+    kinds_requiring,
+    kinds_using,
+)
 from chandlery.common.documents import Unreadable, parse_json, read_json
 from chandlery.common.endpoints import VARIABLE
 from chandlery.common.installed import PYTHON_MODULE
@@ -56,7 +61,7 @@ from chandlery.common.ports import LOOPBACK, free_ports
 
 if TYPE_CHECKING:
     from chandlery.bench.faults.distances import Distances
-    from chandlery.bench.sites import Site
+    from chandlery.bench.workload.sites import Site
 
 START_TIMEOUT_S = 120.0
 PROBE_TIMEOUT_S = 2.0
@@ -184,7 +189,7 @@ class Launcher:
         between the sites.
         """
         from chandlery.bench.faults.distances import Distances
-        from chandlery.bench.sites import placement
+        from chandlery.bench.workload.sites import placement
 
         stands = placement(self._sites, components_of(self.spec)).site_of
         distances = await Distances.open(self._folder, self._sites, stands)

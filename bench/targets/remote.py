@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING, Any
 from chandlery.bench.clients.chain import PURSE_WEI, read_funders
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal
-from chandlery.bench.declared import BFT, NO_LIMITS, Consensus, Limits
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import (
     ChainFacts,
@@ -46,11 +45,12 @@ from chandlery.bench.targets.launch import (
     with_client_versions,
 )
 from chandlery.bench.targets.spec import TargetSpec
+from chandlery.bench.workload.declared import BFT, NO_LIMITS, Consensus, Limits
 from chandlery.bench.workload.scenario import External
 from chandlery.common.showing import shown_url
 
 if TYPE_CHECKING:
-    from chandlery.bench.sites import Site
+    from chandlery.bench.workload.sites import Site
 
 DURABILITY_BY_URL = (
     "acknowledged means in the newest block of the node asked; whether that block can "

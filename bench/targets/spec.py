@@ -47,7 +47,7 @@ from chandlery.common.endpoints import endpoint_url
 from chandlery.common.showing import shown_text, shown_url
 
 if TYPE_CHECKING:
-    from chandlery.bench.sites import Site
+    from chandlery.bench.workload.sites import Site
 
 CENTRAL_RUNGS = (
     "single",
@@ -342,7 +342,7 @@ def standing(sites: "Sequence[Site]", specs: Iterable[TargetSpec]) -> list[str]:
     BenchError if a target cannot span several sites.
     """
     from chandlery.bench.faults.devices import no_clocks
-    from chandlery.bench.sites import placement
+    from chandlery.bench.workload.sites import placement
 
     if (why := no_clocks()) is not None:
         raise BenchError(f"sites cannot be emulated here: {why}")

@@ -5,8 +5,8 @@ import pytest
 SHORT = {
     "chandlery.bench.load.generator.BUSY_S": 0.1,
     "chandlery.bench.load.generator.ALONE_REQUESTS": 50,
-    "chandlery.bench.trial.IDLE_S": 0.05,
-    "chandlery.bench.trial.LOOKING_S": 0.1,
+    "chandlery.bench.running.trial.IDLE_S": 0.05,
+    "chandlery.bench.running.trial.LOOKING_S": 0.1,
 }
 
 

@@ -4,19 +4,18 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-from chandlery.bench.results.folder import (
-    MANIFEST,
+from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
+from chandlery.bench.results.samples import (
     Attempt,
     Audit,
     LineWriter,
     OrderFact,
     Record,
-    RunFolder,
     Witness,
     audit_json,
-    write_json,
 )
-from chandlery.bench.workload.scenario import Scenario, parse_scenario
+from chandlery.bench.workload.reading import parse_scenario
+from chandlery.bench.workload.scenario import Scenario
 
 MS = 1_000_000
 QUICK = Path(__file__).with_name("complete.toml").read_text()

@@ -16,9 +16,14 @@ from statistics import median
 import pytest
 
 from chandlery.bench.analysis.spof import compare_orders
-from chandlery.bench.browser import Shopper, open_page
-from chandlery.bench.session import SteadyLoad, SteadySession, run_loop, steady_load
-from chandlery.bench.spof import FAULTS
+from chandlery.bench.commands.spof import FAULTS
+from chandlery.bench.running.browser import Shopper, open_page
+from chandlery.bench.running.session import (
+    SteadyLoad,
+    SteadySession,
+    run_loop,
+    steady_load,
+)
 
 COUNT = int(os.environ.get("DRILL_FAULTS", "50"))
 SEED = int(os.environ.get("DRILL_SEED", "0")) or secrets.randbelow(10**6)

@@ -13,19 +13,9 @@ import pytest
 
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.sweep import Tried, next_rate
-from chandlery.bench.campaign import (
-    BackgroundInstall,
-    TimeEstimate,
-    both_worlds_first,
-    cells_of,
-    expected_minutes,
-    fault_cells,
-    probe_seed,
-    run_probe,
-)
-from chandlery.bench.cli import Terminal
-from chandlery.bench.compare import Request, resume, run_all
+from chandlery.bench.commands.compare import Request, resume, run_all
 from chandlery.bench.errors import BenchError
+from chandlery.bench.progress import Terminal
 from chandlery.bench.report.limits import limits_of
 from chandlery.bench.report.page import summary_lines, write_page
 from chandlery.bench.results.folder import (
@@ -35,16 +25,25 @@ from chandlery.bench.results.folder import (
     read_json,
     write_json,
 )
-from chandlery.bench.session import run_loop
+from chandlery.bench.running.campaign import (
+    BackgroundInstall,
+    TimeEstimate,
+    both_worlds_first,
+    cells_of,
+    expected_minutes,
+    fault_cells,
+    probe_seed,
+    run_probe,
+)
+from chandlery.bench.running.session import run_loop
 from chandlery.bench.targets.spec import parse_targets
-from chandlery.bench.workload.scenario import (
-    Scenario,
-    fault_moments,
+from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
     parse_scenario,
-    probe_scenario,
 )
+from chandlery.bench.workload.scenario import Scenario, probe_scenario
+from chandlery.bench.workload.schedule import fault_moments
 from tests.bench import made_run
 from tests.closed_port import CLOSED_PORT
 from tests.common.wording import mentions
@@ -145,7 +144,7 @@ def test_a_sweep_that_an_error_aborts_is_invalid_until_it_is_resumed(
 
     scenario = tiny(HALF[HALF.index("[knee]") :], steps=ORDER_FIRST)
     with monkeypatch.context() as patched:
-        patched.setattr("chandlery.bench.campaign.run_probe", fail_second)
+        patched.setattr("chandlery.bench.running.campaign.run_probe", fail_second)
         result = campaign(scenario, tmp_path)
     assert result.targets[0].probes[0].sustained
     assert (result.targets[0].is_sweep_aborted, result.is_valid) == (True, False)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.compare import (
+from chandlery.bench.commands.compare import (
     SCENARIO,
     check_faults,
     keep_targets,
@@ -22,12 +22,12 @@ from chandlery.bench.compare import (
 from chandlery.bench.errors import BenchError, Fields
 from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
 from chandlery.bench.targets.spec import parse_targets
-from chandlery.bench.workload.scenario import (
-    SHIPPED,
+from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
     parse_scenario,
 )
+from chandlery.bench.workload.scenario import SHIPPED
 from tests.bench.made_run import QUICK
 
 TEXTS = ("chain=https://me:hunter2@node.example/v3/hunter2", "single")

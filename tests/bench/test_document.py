@@ -2,7 +2,7 @@
 
 import pytest
 
-from chandlery.bench.document import (
+from chandlery.bench.results.document import (
     FIGURE_NAMES,
     listed,
     milliseconds,

@@ -15,20 +15,18 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench import campaign
 from chandlery.bench.analysis.objective import pauses_of
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.descriptor import Descriptor
-from chandlery.bench.results.folder import RawTrial, Record, read_trial
-from chandlery.bench.session import run_loop
+from chandlery.bench.results.history import RawTrial, read_trial
+from chandlery.bench.results.samples import Record
+from chandlery.bench.running import campaign
+from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, Running
 from chandlery.bench.targets.synthetic_target import Truth
-from chandlery.bench.trial import TrialPlan, run_trial
-from chandlery.bench.workload.scenario import (
-    Scenario,
-    parse_scenario,
-    trial_scenario,
-)
+from chandlery.bench.workload.reading import parse_scenario
+from chandlery.bench.workload.scenario import Scenario, trial_scenario
 from tests.bench.made_run import QUICK
 from tests.bench.test_cli import bench
 

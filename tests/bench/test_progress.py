@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from chandlery.bench.cli import Terminal
+from chandlery.bench.progress import Terminal
 
 
 def test_the_time_left_goes_down_while_a_trial_lasts(

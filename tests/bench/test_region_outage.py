@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.faults.devices import no_clocks
-from chandlery.bench.results.folder import Outcome
-from chandlery.bench.session import SteadyLoad, run_loop, steady_load
+from chandlery.bench.results.samples import Outcome
+from chandlery.bench.running.session import SteadyLoad, run_loop, steady_load
 
 SITES = "frankfurt,london,madrid"
 DEADLINE_S = 150.0

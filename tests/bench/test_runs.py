@@ -10,15 +10,15 @@ import pytest
 from chandlery.bench.analysis.cost import COST_FILE, CostResult, load_prices, save
 from chandlery.bench.analysis.run import BY_NAME, RunResult, analyse_run
 from chandlery.bench.analysis.statistics import Finding, Interval, Verdict
-from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.results.folder import RunFolder, read_json, write_json
-from chandlery.bench.runs import (
+from chandlery.bench.commands.runs import (
     Difference,
     conditions,
     conditions_of,
     differences,
     exit_code_of,
 )
+from chandlery.bench.errors import BenchError, Exit
+from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.analysis.test_cost import demand
 from tests.bench.made_run import make_run, make_series
 from tests.bench.test_cli import bench

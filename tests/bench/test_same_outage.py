@@ -12,13 +12,14 @@ from chandlery.bench.analysis.run import TargetResult
 from chandlery.bench.analysis.spof import SLO_MS, Cell
 from chandlery.bench.analysis.trial import analyse_trial
 from chandlery.bench.clients.control import Control
+from chandlery.bench.commands.spof import judge
 from chandlery.bench.live.server import WatchedTarget
-from chandlery.bench.results.folder import RunFolder, read_trial
-from chandlery.bench.session import run_loop
-from chandlery.bench.spof import judge
+from chandlery.bench.results.folder import RunFolder
+from chandlery.bench.results.history import read_trial
+from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
-from chandlery.bench.trial import TrialPlan, run_trial
-from chandlery.bench.workload.scenario import parse_scenario
+from chandlery.bench.workload.reading import parse_scenario
 
 KEYS = ("outage_s", "last_affected_s", "longest_stall_s")
 FIRST_STALL_S, LATER_STALLS_S, BETWEEN_S = 4, (6, 4), 2

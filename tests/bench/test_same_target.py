@@ -13,11 +13,11 @@ import pytest
 from chandlery.bench.analysis.run import BY_NAME, values_of
 from chandlery.bench.analysis.statistics import Finding, compare
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
-from chandlery.bench.results.folder import read_trial
-from chandlery.bench.session import run_loop
+from chandlery.bench.results.history import read_trial
+from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher, Running
 from chandlery.bench.targets.synthetic_target import Truth
-from chandlery.bench.trial import TrialPlan, run_trial
 from chandlery.bench.workload.scenario import Scenario
 from tests.bench.test_known_truth import scenario, vars_of
 

@@ -2,8 +2,8 @@
 and none is failing.
 """
 
-from chandlery.bench.results.folder import Record
-from chandlery.bench.session import works_since
+from chandlery.bench.results.samples import Record
+from chandlery.bench.running.session import works_since
 from tests.bench.made_run import attempted
 
 OPERATIONS = ("browse", "track")

@@ -14,8 +14,13 @@ import pytest
 from chandlery.bench.analysis.orders import run_checks
 from chandlery.bench.clients.failover import ANSWER_TIMEOUT_S, MISSES
 from chandlery.bench.results.descriptor import PRIMARY
-from chandlery.bench.results.folder import NS_PER_S, Outcome, Record
-from chandlery.bench.session import SteadyLoad, SteadySession, run_loop, steady_load
+from chandlery.bench.results.samples import NS_PER_S, Outcome, Record
+from chandlery.bench.running.session import (
+    SteadyLoad,
+    SteadySession,
+    run_loop,
+    steady_load,
+)
 from chandlery.bench.targets.launch import round_timer_s
 from chandlery.central_baseline.composition.detection import DEFAULT_DETECTION
 

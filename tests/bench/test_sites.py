@@ -11,23 +11,21 @@ import pytest
 
 from chandlery.bench.cli import configure_compare
 from chandlery.bench.errors import BenchError
-from chandlery.bench.sites import (
+from chandlery.bench.targets.spec import across_sites, components_of, parse_target
+from chandlery.bench.workload.reading import (
+    find_scenario,
+    load_scenario,
+    parse_scenario,
+)
+from chandlery.bench.workload.scenario import Scenario, faults_for
+from chandlery.bench.workload.schedule import make_plan, shard_of
+from chandlery.bench.workload.sites import (
     Site,
     by_distance,
     cities,
     city_tables,
     placement,
     sites_of,
-)
-from chandlery.bench.targets.spec import across_sites, components_of, parse_target
-from chandlery.bench.workload.scenario import (
-    Scenario,
-    faults_for,
-    find_scenario,
-    load_scenario,
-    make_plan,
-    parse_scenario,
-    shard_of,
 )
 from tests.bench.made_run import QUICK
 
@@ -149,7 +147,8 @@ def test_a_run_in_one_place_does_not_even_import_places() -> None:
         "from chandlery.bench.report import page\n"
         "from chandlery.bench.workload.scenario import *\n"
         "load_scenario(find_scenario('quick'))\n"
-        "known = {'chandlery.bench.sites', 'chandlery.bench.faults.distances',\n"
+        "known = {'chandlery.bench.workload.sites',\n"
+        "    'chandlery.bench.faults.distances',\n"
         "         'chandlery.bench.live.places'}\n"
         "sys.exit(str(known & {*sys.modules}) if known & {*sys.modules} else 0)\n"
     )

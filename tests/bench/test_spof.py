@@ -9,21 +9,22 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.spof import Impact, Matrix
-from chandlery.bench.cli import Terminal, configure_spof
+from chandlery.bench.cli import configure_spof
+from chandlery.bench.commands.spof import Shown, SpofPlan, new_losses, run_matrix
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import no_cgroups
-from chandlery.bench.results.folder import Audit, OrderFact, Record
-from chandlery.bench.session import run_loop
-from chandlery.bench.spof import Shown, SpofPlan, new_losses, run_matrix
+from chandlery.bench.progress import Terminal
+from chandlery.bench.results.samples import Audit, OrderFact, Record
+from chandlery.bench.running.session import run_loop
 from tests.bench.made_run import attempted
 from tests.common.wording import mentions
 
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("chandlery.bench.spof.QUIET_S", 1.0)
-    monkeypatch.setattr("chandlery.bench.spof.BETWEEN_S", 0.2)
-    monkeypatch.setattr("chandlery.bench.session.STEADY_S", 0.5)
+    monkeypatch.setattr("chandlery.bench.commands.spof.QUIET_S", 1.0)
+    monkeypatch.setattr("chandlery.bench.commands.spof.BETWEEN_S", 0.2)
+    monkeypatch.setattr("chandlery.bench.running.session.STEADY_S", 0.5)
 
 
 def test_the_only_server_is_a_single_point_of_failure(tmp_path: Path) -> None:

@@ -13,13 +13,11 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench import sustained as yardstick
 from chandlery.bench.clients.contract import Account, Fees
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import RpcRefusal
-from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import read_json
-from chandlery.bench.sustained import (
+from chandlery.bench.commands import sustained as yardstick
+from chandlery.bench.commands.sustained import (
     Crowd,
     Customer,
     Line,
@@ -39,6 +37,8 @@ from chandlery.bench.sustained import (
     threads_of,
     verdict,
 )
+from chandlery.bench.errors import BenchError
+from chandlery.bench.results.folder import read_json
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
 from chandlery.node.txpool.queues import Refusal

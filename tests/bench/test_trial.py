@@ -8,23 +8,20 @@ from typing import Any, cast
 
 import pytest
 
-from chandlery.bench import trial as module
 from chandlery.bench.analysis.orders import check_orders
 from chandlery.bench.clients.interface import Answer, Operation
 from chandlery.bench.faults.cgroups import no_cgroups
 from chandlery.bench.faults.devices import no_clocks
-from chandlery.bench.results.folder import Outcome, read_audit, read_history, read_lines
-from chandlery.bench.session import run_loop
+from chandlery.bench.results.history import read_audit, read_history
+from chandlery.bench.results.samples import Outcome, read_lines
+from chandlery.bench.running import trial as module
+from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.trial import TrialPlan, run_trial, shelf_cpu_ms
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
-from chandlery.bench.trial import TrialPlan, run_trial, shelf_cpu_ms
-from chandlery.bench.workload.scenario import (
-    Scenario,
-    Session,
-    Step,
-    parse_scenario,
-    trial_scenario,
-)
+from chandlery.bench.workload.reading import parse_scenario
+from chandlery.bench.workload.scenario import Scenario, trial_scenario
+from chandlery.bench.workload.schedule import Session, Step
 from tests.bench.made_run import QUICK
 
 FAULT = """

@@ -82,7 +82,7 @@ def test_a_run_that_cannot_pay_tells_nothing_of_its_accounts(
     async def calibrate(client: str) -> Calibration:
         return Calibration(1.0, 1.0, 1.0)  # Calibration is slow and reads no secret.
 
-    monkeypatch.setattr("chandlery.bench.compare.calibrate", calibrate)
+    monkeypatch.setattr("chandlery.bench.commands.compare.calibrate", calibrate)
     accounts = tmp_path / "accounts.json"
     with RpcNode() as node:
         for data in marked.FILES.values():

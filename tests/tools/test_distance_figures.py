@@ -2,7 +2,7 @@
 
 import pytest
 
-from chandlery.bench.workload.scenario import parse_scenario
+from chandlery.bench.workload.reading import parse_scenario
 from tools.distance_figures import PLACES, scenario_of
 
 

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.cli import Terminal
-from chandlery.bench.results.folder import NS_PER_S, RawTrial, read_trial
-from chandlery.bench.session import run_loop
-from chandlery.bench.workload.scenario import KneeSearch, find_scenario, load_scenario
+from chandlery.bench.progress import Terminal
+from chandlery.bench.results.history import RawTrial, read_trial
+from chandlery.bench.results.samples import NS_PER_S
+from chandlery.bench.running.session import run_loop
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.bench.workload.scenario import KneeSearch
 from tools.overload import (
     HEAD,
     Row,

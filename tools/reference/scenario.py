@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from typing import Any
 
-from chandlery.bench.declared import Consensus, Limits
 from chandlery.bench.results import descriptor
-from chandlery.bench.sites import Site
-from chandlery.bench.workload import scenario, settings
+from chandlery.bench.workload import reading, scenario, settings
+from chandlery.bench.workload.declared import Consensus, Limits
+from chandlery.bench.workload.sites import Site
 from chandlery.common.documents import read_toml
 from tools.reference.markdown import field_table, table
 from tools.reference.source import details, docstring
@@ -14,7 +14,7 @@ from tools.reference.source import details, docstring
 TABLES: dict[str, type] = {
     "[phases]": scenario.Phases,
     "[[arrivals.points]]": scenario.RatePoint,
-    "[designs]": scenario.Designs,
+    "[designs]": reading.Designs,
     "[think]": scenario.ThinkTime,
     "[retry]": scenario.RetryRule,
     "[[session]]": scenario.SessionKind,
@@ -48,11 +48,11 @@ def blocks() -> Iterator[str]:
         ((f"`{path.stem}`", read_toml(path)["summary"]) for path in shipped),
     )
     yield "### Top-level keys"
-    yield field_table(scenario.GeneralSettings, defaults=_defaults(""))
+    yield field_table(reading.GeneralSettings, defaults=_defaults(""))
     for title, record in TABLES.items():
         if record is scenario.RatePoint:
             yield "### `[arrivals]`"
-            yield details(docstring(scenario._read_arrivals))
+            yield details(docstring(reading._read_arrivals))
         yield f"### `{title}`"
         yield docstring(record)
         defaults = _defaults(title.strip("[]"))

@@ -22,8 +22,8 @@ from chandlery.bench.analysis.cost import (
     save,
     used,
 )
-from chandlery.bench.document import as_html
 from chandlery.bench.errors import BenchError
+from chandlery.bench.results.document import as_html
 from tests.common.wording import mentions
 
 PRICES = Prices("EUR", {"default": 0.36, "database": 0.72}, 0.36, 2.0, 4.0, 2, "")

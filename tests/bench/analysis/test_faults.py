@@ -5,8 +5,8 @@ import dataclasses
 import pytest
 
 from chandlery.bench.analysis.faults import CustomerImpact, customer_impacts
-from chandlery.bench.results.folder import INTERRUPTED, Attempt, Record
-from chandlery.bench.workload.scenario import parse_scenario
+from chandlery.bench.results.samples import INTERRUPTED, Attempt, Record
+from chandlery.bench.workload.reading import parse_scenario
 from tests.bench import made_run
 
 QUICK = parse_scenario(made_run.QUICK, "complete.toml")  # an order may take 3 s

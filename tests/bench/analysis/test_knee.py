@@ -16,13 +16,14 @@ from chandlery.bench.analysis.sweep import (
     rate_after,
     settled_rates,
 )
-from chandlery.bench.results.folder import RawTrial
-from chandlery.bench.workload.scenario import KneeSearch, find_scenario, load_scenario
+from chandlery.bench.results.history import RawTrial
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.bench.workload.scenario import KneeSearch
 from tests.bench.made_run import record
 from tests.common.wording import mentions
 
 if TYPE_CHECKING:
-    from chandlery.bench.results.folder import Record
+    from chandlery.bench.results.samples import Record
 
 
 STANDARD = load_scenario(find_scenario("standard"))

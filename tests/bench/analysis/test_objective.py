@@ -12,7 +12,7 @@ from chandlery.bench.analysis.objective import (
     pauses_of,
     reason_of,
 )
-from chandlery.bench.results.folder import Attempt, Record
+from chandlery.bench.results.samples import Attempt, Record
 from chandlery.bench.workload.scenario import Objective
 from tests.bench.made_run import record
 from tests.common.wording import mentions

@@ -3,7 +3,7 @@
 import dataclasses
 
 from chandlery.bench.analysis.orders import check_orders, run_checks
-from chandlery.bench.results.folder import Attempt, Audit, OrderFact, Record, Witness
+from chandlery.bench.results.samples import Attempt, Audit, OrderFact, Record, Witness
 from tests.common.wording import mentions
 
 

@@ -14,13 +14,13 @@ from chandlery.bench.analysis.projection import (
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.sweep import ServerLoad, knee_of, settled_rates
 from chandlery.bench.analysis.trial import ComponentCost, Cost
-from chandlery.bench.document import as_markdown
 from chandlery.bench.report.answer import answer, problems_of
 from chandlery.bench.report.figures import figures_of
 from chandlery.bench.report.page import publish, summary_lines
 from chandlery.bench.report.ratios import pairs
 from chandlery.bench.report.scaling import projection_section, scaling_chart
 from chandlery.bench.results.allowance import ALLOWANCE, QUOTA, Allowance
+from chandlery.bench.results.document import as_markdown
 from chandlery.bench.workload.scenario import KneeSearch
 from tests.bench.analysis.test_sweep import made_probe, swept
 from tests.bench.made_run import make_series

@@ -28,10 +28,10 @@ from chandlery.bench.analysis.spof import (
     well_again_s,
     with_loss,
 )
-from chandlery.bench.document import as_html
+from chandlery.bench.commands.spof import judge
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import Act, Attempt, Record
-from chandlery.bench.spof import judge
+from chandlery.bench.results.document import as_html
+from chandlery.bench.results.samples import Act, Attempt, Record
 from tests.common.wording import mentions
 
 

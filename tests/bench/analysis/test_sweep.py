@@ -15,15 +15,11 @@ from chandlery.bench.analysis.sweep import (
 )
 from chandlery.bench.analysis.trial import Gate
 from chandlery.bench.results.allowance import SERVER_CORES
-from chandlery.bench.results.folder import RawTrial
+from chandlery.bench.results.history import RawTrial
 from chandlery.bench.targets.synthetic_target import OrderQueue, Truth
-from chandlery.bench.workload.scenario import (
-    RatePoint,
-    arrival_times,
-    find_scenario,
-    load_scenario,
-    probe_scenario,
-)
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.bench.workload.scenario import RatePoint, probe_scenario
+from chandlery.bench.workload.schedule import arrival_times
 from tests.bench.made_run import record
 
 QUICK = load_scenario(find_scenario("quick"))

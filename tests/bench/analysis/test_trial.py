@@ -3,7 +3,7 @@
 import pytest
 
 from chandlery.bench.analysis.trial import baseline_cost, blocks_of
-from chandlery.bench.results.folder import RawTrial
+from chandlery.bench.results.history import RawTrial
 from tests.bench.made_run import record
 
 

@@ -18,11 +18,11 @@ from chandlery.bench.capacity.quota import (
     find_hierarchy,
     prepare_quota,
 )
-from chandlery.bench.compare import default_workers, size_warnings
+from chandlery.bench.commands.compare import default_workers, size_warnings
 from chandlery.bench.load import workers
 from chandlery.bench.results.allowance import AFFINITY, QUOTA, Allowance
 from chandlery.bench.targets.spec import parse_target
-from chandlery.bench.workload.scenario import find_scenario, load_scenario
+from chandlery.bench.workload.reading import find_scenario, load_scenario
 
 SPIN = "import os; os.fork(); print(flush=True)\nwhile os.getppid() > 1: pass"
 

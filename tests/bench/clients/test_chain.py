@@ -15,14 +15,9 @@ from chandlery.bench.clients.chain import (
 from chandlery.bench.clients.contract import Account, Shop
 from chandlery.bench.clients.interface import Operation
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import Outcome
-from chandlery.bench.workload.scenario import (
-    Session,
-    Step,
-    find_scenario,
-    load_scenario,
-    make_plan,
-)
+from chandlery.bench.results.samples import Outcome
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.bench.workload.schedule import Session, Step, make_plan
 
 if TYPE_CHECKING:
     from chandlery.bench.clients.nodes import Nodes

@@ -22,7 +22,7 @@ from chandlery.bench.analysis.orders import run_checks
 from chandlery.bench.clients.factory import make_adapter
 from chandlery.bench.clients.interface import Adapter, Operation
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import Attempt, Outcome, Record
+from chandlery.bench.results.samples import Attempt, Outcome, Record
 from chandlery.bench.targets.launch import (
     Child,
     Launcher,
@@ -32,13 +32,9 @@ from chandlery.bench.targets.launch import (
 )
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import parse_target
-from chandlery.bench.workload.scenario import (
-    CLIENTS,
-    Session,
-    find_scenario,
-    load_scenario,
-    make_plan,
-)
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.bench.workload.scenario import CLIENTS
+from chandlery.bench.workload.schedule import Session, make_plan
 from chandlery.shop_contract.rules import default_catalogue
 from tests.bench.clients_here import INSTALLED
 from tests.closed_port import CLOSED_PORT

@@ -29,10 +29,10 @@ from chandlery.bench.clients.contract import (
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.interface import Answer, Design, Operation
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal, all_reach
+from chandlery.bench.commands.sustained import Progress, followed, settled
 from chandlery.bench.errors import BenchError
-from chandlery.bench.results.folder import Outcome
-from chandlery.bench.sustained import Progress, followed, settled
-from chandlery.bench.workload.scenario import Session, Step
+from chandlery.bench.results.samples import Outcome
+from chandlery.bench.workload.schedule import Session, Step
 from chandlery.common.ethereum import rlp
 from chandlery.shop_contract.artifact import encode_call
 from tests.closed_port import CLOSED_PORT

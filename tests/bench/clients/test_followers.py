@@ -12,9 +12,9 @@ from chandlery.bench.clients.contract import Shop
 from chandlery.bench.clients.control import Control
 from chandlery.bench.clients.factory import make_adapter
 from chandlery.bench.clients.interface import Answer, Operation
-from chandlery.bench.results.folder import Outcome
+from chandlery.bench.results.samples import Outcome
 from chandlery.bench.targets.launch import Launcher
-from chandlery.bench.workload.scenario import Session, Step
+from chandlery.bench.workload.schedule import Session, Step
 
 VALIDATORS, FOLLOWERS = {0, 1, 2, 3}, {4, 5}
 BROWSE, TRACK = (Step(name, 0.0, 0, 1, "ab" * 32) for name in ("browse", "track"))

@@ -25,8 +25,8 @@ from cryptography.x509.oid import NameOID
 
 from chandlery.bench.clients import http
 from chandlery.bench.clients.http import HttpClient, RequestFailed
-from chandlery.bench.results.folder import Outcome
-from chandlery.bench.session import run_loop
+from chandlery.bench.results.samples import Outcome
+from chandlery.bench.running.session import run_loop
 from tests.bench.clients_here import CLIENTS_HERE
 from tests.closed_port import CLOSED_PORT
 

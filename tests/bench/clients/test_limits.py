@@ -8,7 +8,7 @@ import pytest
 
 from chandlery.bench.clients.http import Reply, RequestFailed
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal, newest_height
-from chandlery.bench.declared import Limits
+from chandlery.bench.workload.declared import Limits
 from chandlery.common.rpc_limits import POOL, RATE
 
 CALLS = [("echo", (number,)) for number in range(100)]

@@ -105,7 +105,7 @@ def test_a_run_is_resumed_on_a_cluster_only_if_it_began_on_one():
 @pytest.mark.slow
 def test_dask_is_not_imported_without_a_cluster():
     code = (
-        "import sys, chandlery.bench.compare;"
+        "import sys, chandlery.bench.commands.compare;"
         "sys.exit(bool({'dask', 'distributed'} & sys.modules.keys()))"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.compare import target_errors
+from chandlery.bench.commands.compare import target_errors
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.commands import (
     CommandFailed,
@@ -18,7 +18,8 @@ from chandlery.bench.faults.commands import (
     with_commands,
     without_commands,
 )
-from chandlery.bench.workload.scenario import Fault, parse_scenario
+from chandlery.bench.workload.reading import parse_scenario
+from chandlery.bench.workload.scenario import Fault
 from chandlery.common.timing import wait_until
 
 MINE = "mine:chain=http://127.0.0.1:1"

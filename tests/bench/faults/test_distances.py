@@ -14,9 +14,9 @@ import pytest
 from chandlery.bench.clients.http import HttpClient
 from chandlery.bench.faults.devices import no_clocks
 from chandlery.bench.faults.distances import Distances
-from chandlery.bench.session import Session, SteadyLoad, steady_load
-from chandlery.bench.sites import Site, sites_of
+from chandlery.bench.running.session import Session, SteadyLoad, steady_load
 from chandlery.bench.targets.launch import Launcher
+from chandlery.bench.workload.sites import Site, sites_of
 from chandlery.common.processes.meter import MARK
 from chandlery.common.wires import Wires
 

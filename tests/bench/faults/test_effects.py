@@ -16,7 +16,6 @@ from typing import Any, cast
 import pytest
 
 from chandlery.bench.clients.control import ComponentState, Control
-from chandlery.bench.fault_kinds import Tool, kinds_using
 from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
 from chandlery.bench.faults.devices import Clocks, SmallDisk, no_clocks, no_disks
 from chandlery.bench.faults.effects import DELAY_S, EFFECTS, LOSS_SHARE
@@ -24,6 +23,7 @@ from chandlery.bench.faults.equipment import Equipment, Places, Relays
 from chandlery.bench.faults.injector import KINDS, FaultInjector, NotRun
 from chandlery.bench.faults.processes import state_of
 from chandlery.bench.targets.launch import short_folder
+from chandlery.bench.workload.fault_kinds import Tool, kinds_using
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.control import CONTROL_SOCKET
 from chandlery.common.relay import LinkConditions

@@ -1,1 +1,1 @@
-"""Tests of bench/lab."""
+"""Tests of bench/teaching/lab."""

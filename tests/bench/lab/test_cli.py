@@ -10,8 +10,8 @@ import pytest
 
 from chandlery.bench.cli import configure_lab
 from chandlery.bench.errors import BenchError, Exit
-from chandlery.bench.lab.lessons import LESSONS
 from chandlery.bench.targets.launch import console_command
+from chandlery.bench.teaching.lab.lessons import LESSONS
 from tests.common.wording import code_blocks, mentions
 
 

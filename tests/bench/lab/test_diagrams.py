@@ -4,7 +4,8 @@ import json
 from pathlib import Path
 from xml.etree import ElementTree
 
-from chandlery.bench.lab.diagrams import (
+from chandlery.bench.results.samples import Record
+from chandlery.bench.teaching.lab.diagrams import (
     FINAL,
     SHOPPERS,
     STEPS_MAX,
@@ -21,7 +22,6 @@ from chandlery.bench.lab.diagrams import (
     steps_of,
     steps_of_shop,
 )
-from chandlery.bench.results.folder import Record
 from chandlery.node.chain.validators import SigningDomain
 from chandlery.node.consensus.codec import encode_message, sign_draft
 from chandlery.node.consensus.events import MessageReceived, TimerFired, TimerKind

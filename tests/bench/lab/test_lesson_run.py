@@ -1,8 +1,10 @@
 """Tests that a lesson's summary depends only on the recorded events."""
 
 from chandlery.bench.analysis.spof import Cell, Span
-from chandlery.bench.lab.diagrams import FINAL, LogEntry
-from chandlery.bench.lab.lesson_run import (
+from chandlery.bench.results.descriptor import Component, Descriptor, Endpoint
+from chandlery.bench.results.samples import Audit, OrderFact, Record
+from chandlery.bench.teaching.lab.diagrams import FINAL, LogEntry
+from chandlery.bench.teaching.lab.lesson_run import (
     LessonRun,
     as_json,
     drawn_heights,
@@ -10,8 +12,6 @@ from chandlery.bench.lab.lesson_run import (
     sentences,
     table_of,
 )
-from chandlery.bench.results.descriptor import Component, Descriptor, Endpoint
-from chandlery.bench.results.folder import Audit, OrderFact, Record
 from tests.bench.made_run import attempted
 from tests.common.wording import mentions
 

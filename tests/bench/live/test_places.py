@@ -15,15 +15,9 @@ from chandlery.bench.faults.injector import Equipment, FaultInjector, Places, Re
 from chandlery.bench.live.places import breaking_places, check_click, places_now
 from chandlery.bench.live.shoppers import Shoppers
 from chandlery.bench.results.descriptor import drawn_places
-from chandlery.bench.results.folder import (
-    BY_HAND,
-    HISTORY,
-    NOW,
-    PLACES,
-    LineWriter,
-    write_json,
-)
-from chandlery.bench.sites import sites_of
+from chandlery.bench.results.folder import BY_HAND, HISTORY, NOW, PLACES, write_json
+from chandlery.bench.results.samples import LineWriter
+from chandlery.bench.workload.sites import sites_of
 from tests.bench.live.test_picture import arena  # noqa: F401 - a fixture
 from tests.bench.made_run import attempted, descriptor
 from tests.browser import PHONE, Chromium, Guest, set_size

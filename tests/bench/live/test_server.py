@@ -12,17 +12,17 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.arena import Door
 from chandlery.bench.live.failures import Failures
 from chandlery.bench.live.server import Rate, make_app
 from chandlery.bench.results.folder import (
     HISTORY,
     WHOLE,
-    LineWriter,
     RunFolder,
     read_json,
     write_json,
 )
+from chandlery.bench.results.samples import LineWriter
+from chandlery.bench.teaching.arena import Door
 from chandlery.common.processes.control import ControlServer
 from tests.bench.made_run import make_run, record
 

@@ -9,15 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from chandlery.bench.live.shoppers import Shoppers
-from chandlery.bench.results.folder import (
-    HISTORY,
-    INTERRUPTED,
-    NOW,
-    LineWriter,
-    Record,
-    read_trial,
-    write_json,
-)
+from chandlery.bench.results.folder import HISTORY, NOW, write_json
+from chandlery.bench.results.history import read_trial
+from chandlery.bench.results.samples import INTERRUPTED, LineWriter, Record
 from tests.bench.made_run import attempted, record
 from tests.common.wording import figures_in, mentions
 

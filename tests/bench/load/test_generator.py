@@ -33,24 +33,17 @@ from chandlery.bench.load.generator import (
     scheduling_policy,
     short_collections,
 )
-from chandlery.bench.results.folder import (
+from chandlery.bench.results.history import RawTrial, read_history
+from chandlery.bench.results.samples import (
     Audit,
     LineWriter,
     Outcome,
-    RawTrial,
     Record,
-    read_history,
     read_lines,
 )
-from chandlery.bench.workload.scenario import (
-    Phases,
-    RetryRule,
-    Scenario,
-    Session,
-    Step,
-    find_scenario,
-    load_scenario,
-)
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.bench.workload.scenario import Phases, RetryRule, Scenario
+from chandlery.bench.workload.schedule import Session, Step
 
 MS = 1_000_000
 OK = Answer(Outcome.OK)

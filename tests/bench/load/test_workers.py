@@ -25,8 +25,7 @@ import pytest
 
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.trial import analyse_trial
-from chandlery.bench.cli import Terminal
-from chandlery.bench.compare import Request, resume, run_all
+from chandlery.bench.commands.compare import Request, resume, run_all
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.devices import no_clocks
 from chandlery.bench.load.workers import (
@@ -43,24 +42,17 @@ from chandlery.bench.load.workers import (
     restored_settings,
     worker_settings,
 )
-from chandlery.bench.results.folder import (
-    HISTORY,
-    LAG,
-    TRIAL,
-    LineWriter,
-    Record,
-    RunFolder,
-    read_history,
-    read_json,
-    read_lines,
-    read_trial,
-)
-from chandlery.bench.session import run_loop
-from chandlery.bench.sites import sites_of
+from chandlery.bench.progress import Terminal
+from chandlery.bench.results.folder import HISTORY, LAG, TRIAL, RunFolder, read_json
+from chandlery.bench.results.history import read_history, read_trial
+from chandlery.bench.results.samples import LineWriter, Record, read_lines
+from chandlery.bench.running.session import run_loop
+from chandlery.bench.running.trial import TrialPlan, run_trial
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.targets.synthetic_target import Truth
-from chandlery.bench.trial import TrialPlan, run_trial
-from chandlery.bench.workload.scenario import Scenario, make_plan
+from chandlery.bench.workload.scenario import Scenario
+from chandlery.bench.workload.schedule import make_plan
+from chandlery.bench.workload.sites import sites_of
 from tests.bench.made_run import record
 from tests.bench.test_campaign import StopAt, tiny
 from tests.bench.test_cli import DEADLINE_S, short_scenario

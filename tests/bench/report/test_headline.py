@@ -10,10 +10,10 @@ from xml.etree import ElementTree
 import pytest
 
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.document import Cell, as_lines
 from chandlery.bench.report.charts import fault_chart, timeline_chart
 from chandlery.bench.report.figures import figures_of
 from chandlery.bench.report.headline import headline_table
+from chandlery.bench.results.document import Cell, as_lines
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.made_run import KILL_S, add_target, descriptor, make_run, make_series
 

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.run import analyse_run
-from chandlery.bench.document import Chart, as_lines
 from chandlery.bench.report.answer import answer, problems_of, verdict
 from chandlery.bench.report.figures import figures_of
 from chandlery.bench.report.headline import FAULT_NAMES, headline_table
 from chandlery.bench.report.limits import limits_of, main_limits
 from chandlery.bench.report.page import summary_lines, write_page
 from chandlery.bench.report.sections import sections_of
+from chandlery.bench.results.document import Chart, as_lines
 from chandlery.bench.results.folder import ELSEWHERE, RunFolder, read_json, write_json
 from chandlery.bench.workload.scenario import FAULT_KINDS
 from tests.bench.made_run import KILL_S, make_run, make_series

@@ -9,7 +9,6 @@ import pytest
 from chandlery.bench.analysis.advice import Death, death_of
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.trial import places_of
-from chandlery.bench.document import Chart, as_html
 from chandlery.bench.report.answer import answer
 from chandlery.bench.report.sections import (
     LINKS,
@@ -17,9 +16,10 @@ from chandlery.bench.report.sections import (
     places_section,
     places_table,
 )
+from chandlery.bench.results.document import Chart, as_html
 from chandlery.bench.results.folder import PACKETS, RELAY
-from chandlery.bench.sites import city_tables, sites_of
-from chandlery.bench.workload.scenario import load_scenario
+from chandlery.bench.workload.reading import load_scenario
+from chandlery.bench.workload.sites import city_tables, sites_of
 from tests.bench.made_run import QUICK, attempted, make_run
 from tests.bench.report.test_recommendation import Shop, make
 from tests.common.wording import mentions

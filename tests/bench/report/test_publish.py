@@ -9,12 +9,12 @@ from statistics import mean
 import pytest
 
 from chandlery.bench.analysis.run import FIGURES, RESULTS, analyse_run, read_run
-from chandlery.bench.document import Section, as_markdown
 from chandlery.bench.report.answer import ABRIDGED
 from chandlery.bench.report.charts import day_chart
 from chandlery.bench.report.figures import medians_of
 from chandlery.bench.report.limits import limits_of
 from chandlery.bench.report.page import headline_charts, page_of, publish
+from chandlery.bench.results.document import Section, as_markdown
 from chandlery.bench.results.folder import RunFolder, read_json
 from tests.bench.made_run import ORDERS_PER_S, make_run, make_series
 from tests.bench.test_cli import bench

@@ -8,22 +8,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chandlery.bench.errors import BenchError, StorageError
-from chandlery.bench.results import folder as files
-from chandlery.bench.results.folder import (
+from chandlery.bench.results import samples
+from chandlery.bench.results.folder import RunFolder, read_json, write_json
+from chandlery.bench.results.history import History, chosen, read_history
+from chandlery.bench.results.machine import fsync_probe, machine_facts, package_versions
+from chandlery.bench.results.samples import (
     Attempt,
-    History,
     LineWriter,
     Record,
-    RunFolder,
-    chosen,
     encode_record,
-    fsync_probe,
-    machine_facts,
-    package_versions,
-    read_history,
-    read_json,
     read_lines,
-    write_json,
 )
 
 
@@ -142,7 +136,7 @@ def test_damage_in_the_middle_is_named(tmp_path: Path) -> None:
 def test_a_large_file_is_compressed_and_reads_the_same(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(files, "COMPRESS_ABOVE_BYTES", 1000)
+    monkeypatch.setattr(samples, "COMPRESS_ABOVE_BYTES", 1000)
     path = tmp_path / "history.jsonl"
     records = write(path, 20)
     assert not path.exists()
@@ -218,7 +212,7 @@ def test_a_choice_of_many_is_that_of_a_few(tmp_path: Path, monkeypatch) -> None:
         writer.record(record(number))
     writer.close()
     few = read_history(tmp_path / "history.jsonl")
-    monkeypatch.setattr("chandlery.bench.results.folder.KEPT_MAX", 10)
+    monkeypatch.setattr("chandlery.bench.results.history.KEPT_MAX", 10)
     many = read_history(tmp_path / "history.jsonl")
     assert (type(few), type(many)) == (list, History)
     for records in (few, many):

@@ -2,10 +2,10 @@
 
 import pytest
 
-from chandlery.bench.lab.lesson_run import LIAR
-from chandlery.bench.story.chapters import Chapter, load_book
-from chandlery.bench.story.event import EXPECTED
 from chandlery.bench.targets.spec import components_of, parse_target
+from chandlery.bench.teaching.lab.lesson_run import LIAR
+from chandlery.bench.teaching.story.chapters import Chapter, load_book
+from chandlery.bench.teaching.story.event import EXPECTED
 
 BOOK = load_book()
 CHAPTERS = BOOK.chapter

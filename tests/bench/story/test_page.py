@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.story.chapters import Book, Chapter, Choice, Trial
-from chandlery.bench.story.server import serving
-from chandlery.bench.story.story import telling
+from chandlery.bench.teaching.story.chapters import Book, Chapter, Choice, Trial
+from chandlery.bench.teaching.story.server import serving
+from chandlery.bench.teaching.story.story import telling
 from tests.browser import Chromium, Guest
 from tests.common.wording import mentions
 

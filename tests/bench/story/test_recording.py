@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.story.chapters import Chapter, load_book
+from chandlery.bench.teaching.story.chapters import Chapter, load_book
 from tests.browser import Chromium, Guest, set_size
 
 RECORDING = Path(__file__).resolve().parents[3] / "docs" / "story.html"

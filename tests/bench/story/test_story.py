@@ -14,12 +14,12 @@ from typing import Any
 import aiohttp
 import pytest
 
-from chandlery.bench.story.chapters import Book, Chapter, Trial, load_book
-from chandlery.bench.story.classroom import serving_classroom
-from chandlery.bench.story.recording import recording
-from chandlery.bench.story.server import page_files, serving
-from chandlery.bench.story.shops import NEW, told_of_orders, told_of_two
-from chandlery.bench.story.story import Story, telling
+from chandlery.bench.teaching.story.chapters import Book, Chapter, Trial, load_book
+from chandlery.bench.teaching.story.classroom import serving_classroom
+from chandlery.bench.teaching.story.recording import recording
+from chandlery.bench.teaching.story.server import page_files, serving
+from chandlery.bench.teaching.story.shops import NEW, told_of_orders, told_of_two
+from chandlery.bench.teaching.story.story import Story, telling
 from tests.browser import Chromium, Guest, other_processes
 from tests.common.wording import figures_in, mentions
 
@@ -97,7 +97,9 @@ async def test_a_part_that_somebody_else_kills_is_told_without_waiting_for_the_c
 ) -> None:
     async with telling(Book(BOOK.chapter[:1], "?", ()), tmp_path, print) as story:
         await until(story, sells)
-        monkeypatch.setattr("chandlery.bench.story.story.EVERY_S", 10 * PATIENCE_S)
+        monkeypatch.setattr(
+            "chandlery.bench.teaching.story.story.EVERY_S", 10 * PATIENCE_S
+        )
         await story.next_state()
         [shop] = story._running[0].shops
         told = asyncio.create_task(story.next_state())
@@ -142,7 +144,7 @@ async def test_a_recording_is_one_page_that_holds_what_was_shown(
 async def test_the_story_ends_when_its_page_was_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.story.server.GONE_S", 0.1)
+    monkeypatch.setattr("chandlery.bench.teaching.story.server.GONE_S", 0.1)
     async with (
         telling(BOOK, tmp_path, lambda _: None) as story,
         serving(story, 0) as (server, address),
@@ -259,7 +261,7 @@ async def test_a_failed_task_is_logged_and_shown_and_the_story_continues(
         await until(story, sells)
         with monkeypatch.context() as patch:
             is_task = failing == "Shop._count"
-            name = f"chandlery.bench.story.shops.{failing}"
+            name = f"chandlery.bench.teaching.story.shops.{failing}"
             patch.setattr(name, fail_later if is_task else fail)
             if is_task:
                 await story.act(0, "server", "pause")

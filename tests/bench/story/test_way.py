@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.lab.diagrams import FINAL, LogEntry
 from chandlery.bench.results.descriptor import parse_descriptor
-from chandlery.bench.story.way import (
+from chandlery.bench.teaching.lab.diagrams import FINAL, LogEntry
+from chandlery.bench.teaching.story.way import (
     NEWEST_BYTES,
     _purchases,
     steps_on_chain,

@@ -8,7 +8,6 @@ import pytest
 
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results import descriptor
-from chandlery.bench.sites import placement, sites_of
 from chandlery.bench.targets.launch import up_command
 from chandlery.bench.targets.spec import (
     across_sites,
@@ -16,6 +15,7 @@ from chandlery.bench.targets.spec import (
     parse_target,
     with_detection,
 )
+from chandlery.bench.workload.sites import placement, sites_of
 from chandlery.central_baseline import cli, config
 from chandlery.central_baseline.composition.compose import compose
 from chandlery.central_baseline.composition.web_tier import WebServer

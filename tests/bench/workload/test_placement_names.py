@@ -2,8 +2,8 @@
 
 import pytest
 
-from chandlery.bench.compare import target_errors
-from chandlery.bench.workload.scenario import parse_scenario
+from chandlery.bench.commands.compare import target_errors
+from chandlery.bench.workload.reading import parse_scenario
 
 SITES = 'site = [{{ name = "tokyo", holds = ["{}"] }}, {{ name = "sydney" }}]'
 HOSTS = 'host = [{{ name = "10.0.0.1", holds = ["generator", "{}"] }}]'

@@ -10,10 +10,10 @@ from statistics import fmean, pvariance
 
 import pytest
 
-from chandlery.bench.workload.scenario import (
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from chandlery.bench.workload.scenario import Fault, RatePoint
+from chandlery.bench.workload.schedule import (
     ENVELOPE_BYTES,
-    Fault,
-    RatePoint,
     Schedule,
     arrival_times,
     counted_inside,
@@ -21,8 +21,6 @@ from chandlery.bench.workload.scenario import (
     customers_in,
     expected_sessions,
     fault_moments,
-    find_scenario,
-    load_scenario,
     make_plan,
     plan_inside,
     rate_at,
@@ -112,7 +110,7 @@ def test_a_long_schedule_is_the_plan_without_being_kept(
     plan = make_plan(QUICK, 3, 12)
     assert expected_sessions(QUICK) == pytest.approx(len(plan), rel=0.1)
     assert schedule(QUICK, 3, 12) == plan
-    monkeypatch.setattr("chandlery.bench.workload.scenario.KEPT_SESSIONS_MAX", 10)
+    monkeypatch.setattr("chandlery.bench.workload.schedule.KEPT_SESSIONS_MAX", 10)
     long = schedule(QUICK, 3, 12)
     assert isinstance(long, Schedule)
     assert tuple(long) == tuple(long) == plan

@@ -8,6 +8,11 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.errors import BenchError
+from chandlery.bench.workload.reading import (
+    find_scenario,
+    load_scenario,
+    parse_scenario,
+)
 from chandlery.bench.workload.scenario import (
     CURVES,
     SHIPPED,
@@ -15,14 +20,11 @@ from chandlery.bench.workload.scenario import (
     Scenario,
     arrivals_of,
     faults_for,
-    find_scenario,
-    load_scenario,
-    make_plan,
-    parse_scenario,
     probe_scenario,
     rate_of,
     trial_scenario,
 )
+from chandlery.bench.workload.schedule import make_plan
 from tests.bench.made_run import QUICK
 from tests.common.wording import mentions
 

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from selenium.common.exceptions import JavascriptException
 
-from chandlery.bench.browser import Enter, Page, Shopper
+from chandlery.bench.running.browser import Enter, Page, Shopper
 from tests.browser import Chromium, Guest
 from tests.shop_contract.storefront.conftest import CHOOSE
 from tests.shop_contract.storefront.faults import FAULTY_NETWORK

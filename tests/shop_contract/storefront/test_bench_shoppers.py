@@ -4,7 +4,7 @@ page.
 
 import pytest
 
-from chandlery.bench.browser import Shopper, with_account, with_key
+from chandlery.bench.running.browser import Shopper, with_account, with_key
 from tests.shop_contract.storefront.conftest import CentralShop, ChainShop
 
 BUYER = 8  # No other test uses this account.

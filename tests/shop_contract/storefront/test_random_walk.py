@@ -18,7 +18,7 @@ import pytest
 from eth_account import Account
 from selenium.webdriver import Chrome, ChromeOptions
 
-from chandlery.bench.browser import close_chromium, open_chromium
+from chandlery.bench.running.browser import close_chromium, open_chromium
 from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import decode_result, encode_call

@@ -25,7 +25,7 @@ import asyncpg
 import pytest
 from eth_account import Account
 
-from chandlery.bench.browser import with_account, with_key
+from chandlery.bench.running.browser import with_account, with_key
 from chandlery.central_baseline import daemon
 from chandlery.central_baseline.config import Settings
 from chandlery.central_baseline.db.database import STATEMENT_FAILURES

@@ -1,0 +1,1 @@
+"""The benchmark's commands. `bench/cli.py` defines their arguments."""

@@ -1,0 +1,716 @@
+"""Measures targets under a scenario: `chandlery compare`, `bench run` and `reproduce`.
+
+A run is either new, resumed after an interruption (`--resume`), or repeated from
+another run's manifest. Resuming needs only the run's folder, and is refused if the
+scenario, seed or library versions have changed.
+"""
+
+import argparse
+import dataclasses
+import signal
+import sys
+import time
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, nullcontext
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from chandlery.bench.capacity.allowance import machine_cores, plan_allowance
+from chandlery.bench.cli import DEFAULT_SCENARIO
+from chandlery.bench.clients.chain import read_funders
+from chandlery.bench.cluster import placing
+from chandlery.bench.cluster.launch import open_cluster
+from chandlery.bench.cluster.preflight import ClusterPlan, preflight
+from chandlery.bench.commands.runs import (
+    conditions,
+    differences,
+    headed,
+    read_result,
+    write_report,
+)
+from chandlery.bench.errors import (
+    BenchError,
+    Exit,
+    Fields,
+    StorageError,
+    nearest,
+    reading,
+    shown,
+)
+from chandlery.bench.faults.commands import (
+    command_errors,
+    with_commands,
+    without_commands,
+)
+from chandlery.bench.live.server import shown_live
+from chandlery.bench.load.actors import WorkerLost
+from chandlery.bench.load.generator import calibrate
+from chandlery.bench.load.workers import (
+    WorkerSettings,
+    default_generators,
+    open_pool,
+    restored_settings,
+    worker_settings,
+)
+from chandlery.bench.progress import Terminal
+from chandlery.bench.report.throughput import allowance_sentence
+from chandlery.bench.results.allowance import ALLOWANCE, Allowance, allowance_of
+from chandlery.bench.results.descriptor import (
+    BIGGER,
+    PRIMARY,
+    ROLES,
+    STANDBY,
+    ComponentRoles,
+)
+from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write_json
+from chandlery.bench.results.machine import machine_facts, package_versions
+from chandlery.bench.running.campaign import (
+    BackgroundInstall,
+    Campaign,
+    expected_minutes,
+    fault_cells,
+    how_to_go_on,
+)
+from chandlery.bench.running.session import run_loop
+from chandlery.bench.targets.remote import with_accounts
+from chandlery.bench.targets.spec import (
+    CENTRAL_RUNGS,
+    TargetSpec,
+    across_sites,
+    components_of,
+    is_started_here,
+    parse_target,
+    parse_targets,
+    roles_of,
+    standing,
+    with_detection,
+)
+from chandlery.bench.workload.reading import (
+    find_scenario,
+    load_scenario,
+    parse_scenario,
+)
+from chandlery.bench.workload.scenario import (
+    FAULTS_OF_VALIDATORS,
+    GENERATOR,
+    SEED_MAX,
+    Fault,
+    Scenario,
+    faults_for,
+)
+from chandlery.bench.workload.settings import Problems
+from chandlery.common.documents import read_text
+from chandlery.common.showing import HIDDEN
+
+SCENARIO = "scenario.toml"
+SECRETS = "secrets.json"
+STOPPED = 128  # Exit codes from 128 up mean that a signal stopped the run.
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Start or resume a run, and print its report."""
+    terminal = Terminal()
+    cluster = getattr(arguments, "cluster", "")
+    crew = worker_settings(arguments.generators, arguments.workers, cluster)
+    if getattr(arguments, "resume", None) is not None:
+        _check_is_same(arguments)
+        going_on = resume(arguments.resume, terminal, crew, _named(arguments))
+        return measure_and_report(going_on, arguments.resume, arguments.json)
+    path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
+    sites = getattr(arguments, "sites", "")
+
+    def chosen(scenario: Scenario) -> tuple[str, ...]:
+        usual = across_sites(scenario.targets) if sites else scenario.targets
+        return tuple(arguments.target or usual)
+
+    scenario = load_scenario(
+        path, sites, lambda read: target_errors(read, chosen(read), path.name)
+    )
+    targets = chosen(scenario)
+    specs = parse_targets(targets)
+    if scenario.sites and not cluster:
+        _check_generators(crew, len(scenario.sites))
+        for line in standing(scenario.sites, specs):
+            terminal.say(line)
+    if arguments.accounts:
+        if not any(spec.is_remote for spec in specs):
+            raise BenchError("--accounts is for chains that run elsewhere (chain=URL)")
+        read_funders(Path(arguments.accounts))
+    seed = scenario.seed if arguments.seed is None else arguments.seed
+    if abs(seed) > SEED_MAX:
+        raise BenchError("--seed is a whole number of at most 2^63")
+    terminal.say(
+        f"scenario {scenario.name} ({scenario.size}), seed {seed}, "
+        f"{len(targets)} target(s), about {expected_minutes(scenario, targets)} min"
+    )
+    request = Request(
+        scenario,
+        targets,
+        Path(arguments.out),
+        seed,
+        str(arguments.accounts),
+        crew,
+        getattr(arguments, "beside", 0),
+        # Only `chandlery compare` serves a web page with live progress. That command is
+        # recognised by its --resume option.
+        is_live=hasattr(arguments, "resume"),
+        chooses_generators=crew is None,
+    )
+    request = with_cluster(request, terminal)
+    folder = new_folder(request)
+    work = run_all(request, terminal, folder)
+    return measure_and_report(work, folder.path, arguments.json)
+
+
+def default_workers(scenario: Scenario, allowance: Allowance) -> WorkerSettings | None:
+    """Return the load generator processes for a run whose options name none. Only a
+    load sweep needs more than this process. Each generator serves one site.
+    """
+    count = min(default_generators(int(machine_cores())), scenario.customers)
+    if allowance.method:
+        # Generators that shared a core would be the limit before any of them had used
+        # enough CPU to invalidate a probe.
+        count = min(count, int(allowance.spare_cores))
+    count -= count % max(1, len(scenario.sites))
+    return WorkerSettings(count) if scenario.knee and count > 1 else None
+
+
+def with_cluster(request: "Request", terminal: Terminal) -> "Request":
+    """Check the cluster, if the run has one, and add its plan to the request."""
+    scenario, crew = request.scenario, request.crew
+    if crew is None or not crew.is_cluster:
+        if scenario.hosts or any(fault.whole_host for fault in scenario.faults):
+            raise BenchError("the scenario's [[host]] and whole_host need --cluster")
+        return request
+    specs = parse_targets(tuple(request.targets))
+    plan = run_loop(preflight(crew, scenario, specs, terminal))
+    return dataclasses.replace(request, cluster=plan)
+
+
+def _named(arguments: argparse.Namespace) -> Scenario | None:
+    """Return the scenario that the user named for a stored run, if any."""
+    if getattr(arguments, "scenario", None) is None:
+        return None
+    return load_scenario(
+        find_scenario(arguments.scenario), getattr(arguments, "sites", "")
+    )
+
+
+def _check_generators(crew: WorkerSettings | None, places: int) -> None:
+    """Check that the load generator settings suit a run with several geographic sites.
+
+    The generators must be local, because they connect through TCP proxies on this
+    machine. Each generator serves one site, so their number must be a multiple of the
+    number of sites. Raises BenchError otherwise.
+    """
+    if crew is None:
+        return
+    if crew.address:
+        raise BenchError("--workers cannot be used with several sites")
+    if crew.count is None or crew.count % places:
+        raise BenchError(
+            f"--generators: each generator serves one site, so {places} sites "
+            f"need a multiple of {places}"
+        )
+
+
+def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool) -> int:
+    """Execute a benchmark run and report its results. If the run is interrupted, the
+    disk is full or a worker is lost, report the partial results and print the command
+    that resumes it.
+    """
+    why, stopped = "", 0
+    try:
+        run_loop(run)
+    except KeyboardInterrupt:
+        why, stopped = "stopped by Ctrl-C", 128 + signal.SIGINT
+    except SystemExit as told:
+        why, stopped = "stopped by a signal", int(told.code or 0)
+    except StorageError as full:
+        why, stopped = f"{full}; make room there", int(full.exit_code)
+    except WorkerLost as lost:
+        why, stopped = f"{lost}; start it again", int(lost.exit_code)
+    if stopped and not (path / MANIFEST).is_file():
+        print(f"\nchandlery: {why} before anything was measured", file=sys.stderr)
+        return stopped
+    code = write_report(path, as_json)
+    if why:
+        print(f"\nchandlery: {why}. {how_to_go_on(path)}", file=sys.stderr)
+    return stopped or code
+
+
+def _check_is_same(arguments: argparse.Namespace) -> None:
+    """Raise BenchError if an option given with --resume differs from the value that the
+    run was started with. The new value would otherwise be silently ignored.
+    """
+    run: Path = RunFolder.open(arguments.resume).path
+    manifest = read_json(run / MANIFEST)
+    kept_targets = None
+    if arguments.target:
+        kept_targets = [*targets_of(run, Fields(manifest, MANIFEST))]
+    cities = getattr(arguments, "sites", "")
+    sites = manifest.get("scenario", {}).get("sites", ())
+    asked: dict[str, tuple[object, object]] = {
+        "--sites": (cities or None, ",".join(site["name"] for site in sites)),
+        "--target": (arguments.target, kept_targets),
+        "--seed": (arguments.seed, manifest.get("seed")),
+        "--accounts": (arguments.accounts or None, manifest.get("accounts")),
+    }
+    if (named := _named(arguments)) is not None:
+        named = without_secrets(named, parse_targets(named.targets))
+        with reading():
+            asked["--scenario"] = (named.source, read_text(run / SCENARIO))
+    for flag, (given, kept) in asked.items():
+        if given is not None and given != kept:
+            raise BenchError(
+                f"{run} was begun with another {flag.strip('-')}, which it must keep: "
+                f"leave out {flag}, or begin a new run"
+            )
+
+
+def reproduce(arguments: argparse.Namespace) -> int:
+    """Repeat a run from its manifest, and compare the new results with the old."""
+    path: Path = arguments.manifest
+    if path.is_dir():
+        path = path / MANIFEST
+    manifest = read_json(path)
+    for field in ("scenario_source", "target_texts", "seed"):
+        if field not in manifest:
+            raise BenchError(
+                f"{path} does not hold '{field}': it was made before runs could be "
+                "done again; name a newer one"
+            )
+    fields = Fields(manifest, str(path))
+    source, texts = fields.text("scenario_source"), targets_of(path.parent, fields)
+    seed = fields.integer("seed", low=-SEED_MAX, high=SEED_MAX)
+    now = {"packages": package_versions(), "machine": machine_facts(path.parent)}
+    about = conditions({k: manifest[k] for k in now}, now)
+    terminal = Terminal()
+    terminal.say(headed("This differs from then in", about, "nothing recorded").strip())
+    stored = parse_scenario(source, "manifest's scenario")
+    named = _named(arguments)
+    if named and not any(fault.inject for fault in stored.faults):
+        raise BenchError("--scenario is for runs whose faults had shell commands")
+    scenario = with_commands(stored, named)
+    request = Request(
+        scenario,
+        texts,
+        Path(arguments.out),
+        seed,
+        str(manifest.get("accounts", "")),
+        restored_settings(
+            manifest.get("generators"),
+            worker_settings(None, arguments.workers, getattr(arguments, "cluster", "")),
+        ),
+    )
+    request = with_cluster(request, terminal)
+    folder = new_folder(request)
+    work = run_all(request, terminal, folder)
+    code = measure_and_report(work, folder.path, arguments.json)
+    is_whole = code < STOPPED
+    if is_whole and (path.parent / "targets").is_dir() and not arguments.json:
+        found = differences(read_result(path.parent), read_result(folder.path))
+        print(headed("Now over then", [d.sentence for d in found], "nothing in both"))
+    return code
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """The parameters of a benchmark run.
+
+    `accounts` names a file of funded accounts, for chains that the benchmark does not
+    start. `crew` holds the settings of the load generator processes. `beside` is the
+    process group of a background installation, which is paused during measurements.
+    """
+
+    scenario: Scenario
+    targets: Sequence[str]
+    out: Path
+    seed: int
+    accounts: str = ""
+    crew: WorkerSettings | None = None
+    beside: int = 0
+    is_live: bool = False
+    """Whether to serve a web page that shows the run's progress."""
+    cluster: ClusterPlan | None = None
+    """The hosts on which the targets run, as `with_cluster` plans them."""
+    chooses_generators: bool = False
+    """Whether the machine's spare cores decide the number of load generators."""
+
+
+def new_folder(request: Request) -> RunFolder:
+    """Create the folder of a new run and store its scenario."""
+    # Unknown target names are refused before anything is created.
+    specs = parse_targets(tuple(request.targets))
+    folder = RunFolder.create(request.out, request.scenario.name)
+    keep_targets(folder, specs)
+    source = without_secrets(request.scenario, specs).source
+    (folder.path / SCENARIO).write_text(source, encoding="utf-8")
+    return folder
+
+
+async def run_all(
+    request: Request, terminal: Terminal, folder: RunFolder | None = None
+) -> RunFolder:
+    """Measure every target and return the run's folder, without writing a report.
+
+    A caller that needs the folder even after an interruption should create it with
+    `new_folder` and pass it in.
+    """
+    folder = folder or new_folder(request)
+    specs = with_accounts(parse_targets(tuple(request.targets)), request.accounts)
+    manifest = new_manifest(request.scenario, specs, request.seed, folder)
+    manifest["accounts"] = request.accounts
+    if request.scenario.knee is not None:
+        allowance = allowance_for(request.scenario, specs, request.cluster is not None)
+        manifest[ALLOWANCE] = asdict(allowance)
+        terminal.say(allowance_sentence(allowance))
+    allowance, crew = allowance_of(manifest), request.crew
+    for warning in size_warnings(specs, allowance):
+        terminal.say(warning)
+    if request.chooses_generators:
+        crew = default_workers(request.scenario, allowance)
+    page = shown_live(folder.path, terminal) if request.is_live else nullcontext()
+    async with page:
+        terminal("calibrating the load generator")
+        manifest["calibration"] = asdict(await calibrate(request.scenario.client))
+        campaign = Campaign(request.scenario, specs, folder, manifest, terminal)
+        campaign.beside = BackgroundInstall(request.beside)
+        await _complete(campaign, crew, manifest, request.cluster)
+    return folder
+
+
+def size_warnings(specs: Sequence[TargetSpec], allowance: Allowance) -> Iterator[str]:
+    """Yield a warning if a target's name promises larger servers than it gets."""
+    if not allowance.method and any(spec.size > 1 for spec in specs):
+        yield "-size-N has no effect, because no server's CPU is limited"
+    if allowance.method and any(spec.text == BIGGER for spec in specs):
+        yield (
+            f"{BIGGER} gets the same CPU allowance as the other targets; for larger "
+            f"servers, use {BIGGER}-size-2"
+        )
+
+
+def _servers_max(specs: Sequence[TargetSpec]) -> int:
+    """Return the number of standard-size servers in the largest target."""
+    return max(
+        len(components_of(spec).keys() - {PRIMARY}) * spec.size for spec in specs
+    )
+
+
+def allowance_for(
+    scenario: Scenario, specs: Sequence[TargetSpec], is_cluster: bool
+) -> Allowance:
+    """Choose the CPU allowance that every server of a run gets in the load sweep."""
+    cores = scenario.knee.server_cores if scenario.knee else 0
+    if is_cluster:
+        return Allowance(reason="the servers ran on the hosts of a cluster")
+    if any(spec.is_remote for spec in specs):
+        return Allowance(reason="the servers of an external target cannot be limited")
+    if cores == 0:
+        return Allowance(reason="the scenario lets the servers share the machine")
+    if any(load.of_knee for load in scenario.loads):
+        return Allowance(reason="a load with of_knee needs a sweep without a limit")
+    return plan_allowance(_servers_max(specs), cores)
+
+
+def check_allowance(begun: Allowance, specs: Sequence[TargetSpec]) -> None:
+    """Raise BenchError if a resumed run cannot give its servers the same allowance."""
+    if not begun.method:
+        return
+    now = plan_allowance(_servers_max(specs), begun.cores)
+    if now.method != begun.method:
+        raise BenchError(
+            f"this run gave each server {begun.cores:g} cores by {begun.method}, which "
+            f"is not possible now ({now.reason or 'the machine has changed'}): resume "
+            "as the same user on the same machine, or begin a new run"
+        )
+
+
+async def resume(
+    path: Path,
+    terminal: Terminal,
+    crew: WorkerSettings | None = None,
+    named: Scenario | None = None,
+) -> RunFolder:
+    """Resume an interrupted run. If the run uses remote load generators, `crew` gives
+    their current address. If its faults have shell commands, `named` supplies them.
+    """
+    folder, stored, manifest = open_again(path)
+    scenario = with_commands(stored, named)
+    specs = specs_of(path, Fields(manifest, MANIFEST))
+    specs = with_accounts(specs, manifest.get("accounts", ""))
+    settings = restored_settings(manifest.get("generators"), crew)
+    plan = None
+    if settings is not None and settings.is_cluster:
+        plan = await preflight(settings, scenario, specs, terminal)
+        plan.check_is_same(manifest["cluster"])
+    check_allowance(allowance_of(manifest), specs)
+    terminal.say("reading what was measured")
+    campaign = Campaign(scenario, specs, folder, manifest, terminal)
+    async with shown_live(folder.path, terminal):
+        await _complete(campaign, settings, manifest, plan)
+    return folder
+
+
+async def _complete(
+    campaign: Campaign,
+    settings: WorkerSettings | None,
+    manifest: dict[str, Any],
+    plan: ClusterPlan | None,
+) -> None:
+    """Run the remaining trials, with a pool of load generators if one is configured."""
+    async with AsyncExitStack() as stack:
+        if settings is not None:
+            if plan is None:
+                pool = await stack.enter_async_context(open_pool(settings))
+            else:
+                opening = open_cluster(plan, settings.count)
+                campaign.cluster = await stack.enter_async_context(opening)
+                pool = campaign.cluster.pool
+                manifest.setdefault("cluster", plan.recorded())
+            manifest["generators"] = settings.recorded(len(pool))
+            campaign.pool = pool
+        campaign.save()
+        await campaign.run()
+
+
+# The manifest
+
+
+def new_manifest(
+    scenario: Scenario, specs: list[TargetSpec], seed: int, folder: RunFolder
+) -> dict[str, Any]:
+    """Return the manifest of a new run. It includes the scenario's text, so that the
+    manifest alone is enough to repeat the run.
+    """
+    scenario = without_secrets(scenario, specs)
+    data = dataclasses.asdict(scenario)
+    source = data.pop("source")
+    return {
+        "schema": 1,
+        "run": folder.path.name,
+        "started_at": time.time(),
+        "targets": [spec.name for spec in specs],
+        "target_texts": [spec.shown for spec in specs],
+        "seed": seed,
+        "machine": machine_facts(folder.path),
+        "packages": package_versions(),
+        "scenario": data,
+        "scenario_source": source,
+        "spent_s": 0.0,
+        "left_out": [],
+        "resumed": [],
+    }
+
+
+def without_secrets(scenario: Scenario, specs: list[TargetSpec]) -> Scenario:
+    """Return the scenario without its commands and its URLs' secrets, for storage."""
+    scenario = without_commands(scenario)
+    source = scenario.source
+    for spec in specs:
+        source = source.replace(spec.text, spec.shown)
+    safe = {spec.text: spec.shown for spec in specs}
+    targets = tuple(safe.get(text, text) for text in scenario.targets)
+    return dataclasses.replace(scenario, source=source, targets=targets)
+
+
+def keep_targets(folder: RunFolder, specs: list[TargetSpec]) -> None:
+    """Save the full target URLs for `--resume`, if any of them contains a secret. They
+    go into a separate file that only its owner can read.
+    """
+    if any(spec.shown != spec.text for spec in specs):
+        texts = {"target_texts": [spec.text for spec in specs]}
+        write_json(folder.path / SECRETS, texts, private=True)
+
+
+def targets_of(path: Path, manifest: Fields) -> tuple[str, ...]:
+    """Return the targets of the run in `path` exactly as the user typed them, including
+    any secrets in their URLs.
+    """
+    kept = path / SECRETS
+    if kept.is_file():
+        manifest = Fields(read_json(kept), str(kept))
+    texts = manifest.texts("target_texts")
+    for text in texts:
+        if HIDDEN in text:
+            raise BenchError(
+                f"{text} was given with a secret, which {kept} held: bring that file "
+                "back, or start a new run with --target"
+            )
+    return texts
+
+
+def specs_of(path: Path, manifest: Fields) -> list[TargetSpec]:
+    """Return the targets of a resumed run, with the names stored in its manifest. The
+    stored names are used because a newer release might derive different names from
+    URLs.
+    """
+    named = zip(targets_of(path, manifest), manifest.texts("targets"), strict=True)
+    return [dataclasses.replace(parse_target(text), name=name) for text, name in named]
+
+
+def open_again(path: Path) -> tuple[RunFolder, Scenario, dict[str, Any]]:
+    """Open an interrupted run in order to resume it.
+
+    Raises BenchError if library versions have changed since the run began. The
+    exception is a change of chandlery's own version: the run is then resumed, and the
+    report mentions the change.
+    """
+    folder = RunFolder.open(path)
+    manifest = read_json(path / MANIFEST)
+    if "target_texts" not in manifest:
+        raise BenchError(f"{path} was made before runs could be resumed; run it again")
+    now = package_versions()
+    changed = sorted(
+        name
+        for name in {*now, *manifest["packages"]}
+        if now.get(name) != manifest["packages"].get(name)
+    )
+    if "chandlery" in changed:
+        later = manifest.setdefault("resumed_with", [])
+        later += [] if now in later else [now]
+    elif changed:
+        raise BenchError(
+            f"{path} was begun with other versions of {', '.join(changed)}; results of "
+            "two versions cannot be mixed: start a new run, or install the manifest's "
+            "versions"
+        )
+    with reading(Exit.STORAGE):
+        text = read_text(path / SCENARIO)
+    manifest["resumed"].append(time.time())
+    # Trials were skipped for lack of time, so give the resumed run a new time budget.
+    if manifest["left_out"]:
+        manifest["spent_s"] = 0.0
+        manifest["left_out"] = []
+    return folder, parse_scenario(text, SCENARIO), manifest
+
+
+# Checks for unknown targets and for faults that match no component
+
+
+def target_errors(scenario: Scenario, texts: Sequence[str], where: str) -> list[str]:
+    """Return error messages for invalid target names and for invalid faults."""
+    problems, specs = Problems(), []
+    for text in texts:
+        with problems.collected("targets"):
+            specs.append(parse_target(text))
+    if is_whole := not problems.lines:
+        external = [spec.name for spec in specs if spec.is_remote]
+        problems.lines += command_errors(scenario, external, where)
+    faults = _fault_problems(scenario, specs, where, is_whole).lines
+    placed = [*placing.errors_of(scenario.hosts or (), where)]
+    if is_whole and not placed:
+        placed += _unmatched_names(scenario, specs, where)
+    return [*problems.lines, *faults, *placed]
+
+
+def _unmatched_names(
+    scenario: Scenario, specs: Sequence[TargetSpec], where: str
+) -> Iterator[str]:
+    """Yield an error for each name in a `holds` list that is no component or role. The
+    scenario's own targets count too, so that `--target` can select some of them.
+    """
+    own = [parse_target(text) for text in scenario.targets if is_started_here(text)]
+    parts = [part for spec in (*specs, *own) for part in components_of(spec).items()]
+    known = {name for part in parts for name in part} - {PRIMARY}
+    tables = [("site", number, one.holds) for number, one in enumerate(scenario.sites)]
+    tables += [("host", n, one.holds) for n, one in enumerate(scenario.hosts or ())]
+    for table, number, holds in tables:
+        for name in holds:
+            if name not in known and (table, name) != ("host", GENERATOR):
+                yield (
+                    f"{where}.{table}[{number}].holds: no target has a component or "
+                    f"role {shown(name)}; there are {', '.join(sorted(known))}"
+                    f"{nearest(name, known)}"
+                )
+
+
+def check_faults(scenario: Scenario, specs: Sequence[TargetSpec], where: str) -> None:
+    """Raise BenchError for faults that apply to none of the targets; `where` names the
+    scenario's file."""
+    _fault_problems(scenario, specs, where, is_whole=True).raise_all()
+
+
+def _fault_problems(
+    scenario: Scenario, specs: Sequence[TargetSpec], where: str, is_whole: bool
+) -> Problems:
+    """Collect the errors in a scenario's faults.
+
+    `is_whole` says whether `specs` contains all targets of the run. Only then is it an
+    error for a fault to match no component.
+    """
+    problems = Problems()
+    if not scenario.faults:
+        return problems
+    parts = {spec.name: components_of(spec) for spec in specs}
+    for number, fault in enumerate(scenario.faults):
+        if fault.inject:
+            continue  # A command needs no component.
+        place = f"{where}.fault[{number}]"
+        with problems.collected("fault"):
+            for spec in specs:
+                is_hit = fault.site or {*fault.roles} & {*roles_of([parts[spec.name]])}
+                if is_hit and fault in faults_for(scenario, spec.name, fault.trial):
+                    with_detection(spec, fault.detection_s)
+            # Two kinds of fault need not match a component. A fault with `site` set
+            # always affects that site. A fault with `trial` set is skipped if nothing
+            # matches, so that --target works with any shipped scenario.
+            if not fault.site:
+                _check_names(fault, parts, place)
+            if is_whole and not fault.site and not fault.trial:
+                _check_reach(scenario, fault, parts, place)
+    if problems.lines or not is_whole or not any(parts.values()):
+        return problems
+    is_shared = any(faults_for(scenario, name) for name in parts)
+    if not is_shared and not fault_cells(scenario, specs, 0):
+        named = dict.fromkeys(n for f in scenario.faults for n in f.targets or f.roles)
+        problems.add(
+            "fault",
+            f"{where}: nothing would be broken: its faults are for {', '.join(named)}, "
+            f"and this run has {', '.join(parts)}",
+        )
+    return problems
+
+
+def _check_names(fault: Fault, parts: Mapping[str, ComponentRoles], place: str) -> None:
+    for name in fault.targets:
+        if name not in parts and not is_started_here(name):
+            known = [*parts, *CENTRAL_RUNGS]
+            raise BenchError(
+                f"{place}.targets: there is no target '{name}'; this run has "
+                f"{', '.join(parts)}{nearest(name, known)}"
+            )
+    roles = ROLES.union([STANDBY], roles_of(parts.values()))
+    for role in fault.roles:
+        if role not in roles:
+            raise BenchError(
+                f"{place}.roles: there is no role '{role}'; there are "
+                f"{', '.join(sorted(roles))}{nearest(role, roles)}"
+            )
+
+
+def _check_reach(
+    scenario: Scenario, fault: Fault, parts: Mapping[str, ComponentRoles], place: str
+) -> None:
+    """Raise BenchError if a fault matches no component of the targets it is for."""
+    meant = {name: parts[name] for name in parts if fault in faults_for(scenario, name)}
+    there = roles_of(meant.values())
+    if meant and fault.kind in FAULTS_OF_VALIDATORS and "validator" not in there:
+        raise BenchError(
+            f"{place}.kind: nothing would be broken: '{fault.kind}' can be made on "
+            f"validators alone, and is for {', '.join(meant)}"
+        )
+    if not meant or set(fault.roles) & set(there):
+        return
+    if there:
+        raise BenchError(
+            f"{place}.roles: nothing would be broken: {', '.join(meant)} has no "
+            f"{' or '.join(fault.roles)}, only {', '.join(there)}"
+        )
+    if fault.targets:
+        raise BenchError(
+            f"{place}.targets: nothing can be broken in {', '.join(meant)}, which is "
+            "known by its URL alone; give the fault 'inject' and 'heal' commands"
+        )

@@ -1,0 +1,278 @@
+"""The raw samples of a trial, and their line-based files."""
+
+import gzip
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, fields
+from enum import StrEnum
+from operator import attrgetter
+from pathlib import Path
+from typing import IO, Any, cast
+
+import orjson
+
+from chandlery.bench.errors import BenchError, Exit, StorageError
+
+NS_PER_S = 1_000_000_000
+NS_PER_MS = 1_000_000
+# The error text of a request that was cancelled because the run was stopped.
+INTERRUPTED = "interrupted"
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """One request of an operation: when it was sent, when it ended, and its outcome."""
+
+    sent_ns: int
+    ended_ns: int
+    outcome: str
+    error: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """One operation of one client session, stored as a line of `history.jsonl`.
+
+    Times are nanoseconds since the start of the load, on the load generator's monotonic
+    clock. All latencies are computed from these times, so anybody can check a result.
+
+    `intended_ns` is the scheduled start, and `sent_ns` the time of the first request.
+    `accepted_ns` is when the target first confirmed receipt, or None if it did not.
+    `final_ns` is when the outcome was known or the customer gave up. `visit` is the
+    session type, which is "" in records of earlier releases.
+    """
+
+    session: int
+    step: int
+    customer: int
+    operation: str
+    reference: str
+    quantity: int
+    intended_ns: int
+    sent_ns: int
+    accepted_ns: int | None
+    final_ns: int
+    outcome: str
+    order: str | None
+    amount: int | None
+    attempts: tuple[Attempt, ...]
+    visit: str = ""
+
+    @property
+    def latency_ns(self) -> int:
+        """The time from the intended start until the outcome was known."""
+        return self.final_ns - self.intended_ns
+
+    @property
+    def service_ns(self) -> int:
+        """The time from the first request until the outcome was known."""
+        return self.final_ns - self.sent_ns
+
+    @property
+    def lag_ns(self) -> int:
+        """How long after its scheduled time the first request was sent."""
+        return self.sent_ns - self.intended_ns
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether stopping the run interrupted this operation."""
+        return bool(self.attempts) and self.attempts[-1].error == INTERRUPTED
+
+
+FIELDS = tuple(field.name for field in fields(Record))
+_values_of = attrgetter(*FIELDS)
+
+
+def encode_record(record: Record) -> bytes:
+    """Encode a record as a JSON line. Amounts are strings, because JSON readers lose
+    digits beyond 2**53.
+    """
+    data = dict(zip(FIELDS, _values_of(record), strict=True))
+    # Build the dictionaries by hand, because orjson is slow with slotted dataclasses.
+    data["attempts"] = [
+        {
+            "sent_ns": a.sent_ns,
+            "ended_ns": a.ended_ns,
+            "outcome": a.outcome,
+            "error": a.error,
+        }
+        for a in record.attempts
+    ]
+    data["amount"] = None if record.amount is None else str(record.amount)
+    return orjson.dumps(data, option=orjson.OPT_APPEND_NEWLINE)
+
+
+def decode_record(line: bytes, where: str) -> Record:
+    """Decode one JSON line. Raises BenchError, quoting `where`, if it is invalid."""
+    try:
+        data: dict[str, Any] = orjson.loads(line)
+        amount = data.pop("amount")
+        attempts = tuple(Attempt(**attempt) for attempt in data.pop("attempts"))
+        return Record(
+            **data, amount=None if amount is None else int(amount), attempts=attempts
+        )
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise BenchError(
+            f"{where} is not a sample ({error}); restore the run's folder from a copy",
+            Exit.STORAGE,
+        ) from None
+
+
+BUFFER_BYTES = 1 << 16
+COMPRESS_ABOVE_BYTES = 16 << 20
+
+
+class LineWriter:
+    """Appends JSON lines to one file. Write errors raise StorageError."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._file = path.open("ab", buffering=BUFFER_BYTES)
+
+    def record(self, record: Record) -> None:
+        """Append one operation."""
+        self._write(encode_record(record))
+
+    def line(self, data: dict[str, Any]) -> None:
+        """Append one object."""
+        self._write(orjson.dumps(data, option=orjson.OPT_APPEND_NEWLINE))
+
+    def _write(self, line: bytes) -> None:
+        try:
+            self._file.write(line)
+        except OSError as error:
+            raise StorageError(self._path, error) from None
+
+    def flush(self) -> None:
+        """Flush the buffer, so that readers of the file see every line."""
+        try:
+            self._file.flush()
+        except OSError as error:
+            raise StorageError(self._path, error) from None
+
+    def close(self) -> None:
+        """Close the file, and compress it if it is large and disk space allows."""
+        try:
+            self._file.close()
+        except OSError as error:
+            raise StorageError(self._path, error) from None
+        if self._path.stat().st_size > COMPRESS_ABOVE_BYTES:
+            self._compress()
+
+    def _compress(self) -> None:
+        packed = self._path.with_name(self._path.name + ".gz")
+        try:
+            with self._path.open("rb") as plain, gzip.open(packed, "wb", 6) as out:
+                while block := plain.read(1 << 20):
+                    out.write(block)
+        except OSError:
+            # Compression failed; keep the uncompressed file, which is complete.
+            packed.unlink(missing_ok=True)
+        else:
+            self._path.unlink()
+
+
+def iterate_records(path: Path) -> Iterator[Record]:
+    """Yield the complete records of a history file, which may be compressed."""
+    for number, line in enumerate(_lines(path), 1):
+        yield decode_record(line, f"{path.name}, line {number}")
+
+
+def read_lines(path: Path) -> list[dict[str, Any]]:
+    """Return the complete JSON lines of a file, or none if it does not exist."""
+    return [orjson.loads(line) for line in _lines(path)]
+
+
+def _lines(path: Path) -> Iterator[bytes]:
+    packed = path.with_name(path.name + ".gz")
+    if not path.exists() and not packed.exists():
+        return
+    with _open(path, packed) as source:
+        for line in source:
+            if line.endswith(b"\n"):
+                yield line
+
+
+def _open(path: Path, packed: Path) -> IO[bytes]:
+    if path.exists():
+        return path.open("rb")
+    return cast("IO[bytes]", gzip.open(packed, "rb"))
+
+
+class Outcome(StrEnum):
+    """The outcome of an operation or of one attempt."""
+
+    OK = "ok"
+    FAILED = "failed"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class OrderFact:
+    """One order as the target reports it after the run.
+
+    `customer` is -1 if the buyer is not one of the run's customers. `amount` is in the
+    currency's smallest unit.
+    """
+
+    order: str
+    reference: str
+    customer: int
+    status: str
+    amount: int
+    quantity: int
+
+
+@dataclass(frozen=True, slots=True)
+class Witness:
+    """The state that one node or database replica reports, for comparison with the
+    others: its order count, its position in the log or chain, and a digest.
+    """
+
+    component: str
+    orders: int
+    position: str
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
+class Audit:
+    """The target's state after the run, read through its own interface.
+
+    `held` is the money that the target reports for all orders together; `stock_taken`
+    is the number of candles sold, by the target's own stock figures.
+    """
+
+    orders: tuple[OrderFact, ...]
+    held: int | None
+    stock_taken: int | None
+    stock_lowest: int | None
+    witnesses: tuple[Witness, ...] = ()
+
+
+def audit_json(audit: Audit) -> dict[str, Any]:
+    """Return an `Audit` as JSON data for storage, with amounts as strings."""
+    data = asdict(audit)
+    data["held"] = None if audit.held is None else str(audit.held)
+    for order in data["orders"]:
+        order["amount"] = str(order["amount"])
+    return data
+
+
+PAGE_FILE = "page.jsonl"
+KINDS = ("buy", "look")
+
+
+@dataclass(frozen=True, slots=True)
+class Act:
+    """One action in the browser, stored as a line of `page.jsonl`.
+
+    Times are seconds since the start of the load. `ended_s` is None if the action never
+    finished. `lost_page` is set if the shop's page failed to load during the action.
+    `order` is the order number that the page showed.
+    """
+
+    kind: str
+    began_s: float
+    ended_s: float | None
+    lost_page: bool = False
+    order: int = 0

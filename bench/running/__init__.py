@@ -1,0 +1,1 @@
+"""Runs the trials of a comparison: load, faults and audit, from start to finish."""

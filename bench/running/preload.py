@@ -1,0 +1,115 @@
+"""Preloads a target with earlier orders before its trial."""
+
+import asyncio
+import hashlib
+import secrets
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from chandlery.bench.clients.interface import Adapter, Operation, Progress
+from chandlery.bench.errors import BenchError
+from chandlery.bench.results.samples import Outcome
+from chandlery.bench.running.session import Session
+from chandlery.bench.targets.launch import Running
+from chandlery.bench.workload.scenario import Scenario
+from chandlery.bench.workload.schedule import Session as Visit
+from chandlery.bench.workload.schedule import Step
+from chandlery.common.documents import Unreadable, read_json
+
+PAST_BUYERS = 50
+PAST_ATTEMPTS = 5
+PAST_ATTEMPT_TIMEOUT_S = 20.0
+HOUSEKEEPING = ("VACUUM (ANALYZE)", "CHECKPOINT")
+DATABASE, SUPERUSER = "shop", "chandlery"
+
+
+# Preloading orders
+
+
+async def give_past(running: Running, scenario: Scenario, progress: Progress) -> None:
+    """Fill a fresh target with `scenario.past_orders` orders, because real shops are
+    not empty. The orders go through the normal API; raises BenchError if they are
+    refused.
+
+    A PostgreSQL database is then vacuumed and checkpointed. The measurement therefore
+    includes the full-page writes that follow every checkpoint in a long-running shop.
+    """
+    orders = scenario.past_orders
+    progress(f"preloading {orders} orders")
+    scenario = replace(scenario, sites=())  # preload without the delays between sites
+    session = Session(running, scenario, running.folder, progress)
+    async with session.connected():
+        adapter = session.adapter
+        visits = _visits(orders, len(await adapter.catalogue()))
+        await adapter.provision(visits, min(PAST_BUYERS, orders), lambda text: None)
+        try:
+            async with asyncio.TaskGroup() as group:
+                for shopper in range(PAST_BUYERS):
+                    group.create_task(_buy(adapter, visits[shopper::PAST_BUYERS]))
+        except BaseExceptionGroup as problems:
+            raise problems.exceptions[0] from None
+    await _keep_house(running.folder)
+
+
+def _visits(orders: int, designs: int) -> list[Visit]:
+    # A random prefix makes the orders' idempotency keys unique.
+    name = secrets.token_hex(8)
+    return [
+        Visit(
+            number, 0.0, number % PAST_BUYERS, "past", (_step(name, number, designs),)
+        )
+        for number in range(orders)
+    ]
+
+
+def _step(name: str, number: int, designs: int) -> Step:
+    reference = hashlib.sha256(f"{name}/{number}".encode()).hexdigest()
+    return Step("place_order", 0.0, number % designs, 1, reference)
+
+
+async def _buy(adapter: Adapter, visits: Sequence[Visit]) -> None:
+    """Place one customer's orders in sequence, with retries."""
+    for visit in visits:
+        operation = Operation(visit, 0, visit.steps[0], None)
+        error: str | None = None
+        for attempt in range(1, PAST_ATTEMPTS + 1):
+            operation.attempt = attempt
+            try:
+                async with asyncio.timeout(PAST_ATTEMPT_TIMEOUT_S):
+                    answer = await adapter.perform(operation)
+            except TimeoutError:
+                error = f"no answer within {PAST_ATTEMPT_TIMEOUT_S:g} s"
+                continue
+            if answer.outcome is Outcome.OK:
+                break
+            error = answer.error
+        else:
+            raise BenchError(f"it rejected the preloaded orders: {error}")
+
+
+async def _keep_house(folder: Path) -> None:
+    """Run VACUUM and CHECKPOINT, as PostgreSQL does periodically, if the target has a
+    database of its own.
+    """
+    try:
+        admin = read_json(folder / "admin.json")
+        password = str(read_json(folder / "secrets.json")["superuser"])
+        places = urlsplit(str(admin["dsn"])).netloc.rpartition("@")[2]
+    except (Unreadable, LookupError, TypeError):
+        return  # the target is a chain or uses an external database
+    import asyncpg
+
+    url = f"postgresql://{places}/{DATABASE}"
+    try:
+        connection = await asyncpg.connect(
+            url, user=SUPERUSER, password=password, target_session_attrs="primary"
+        )
+        try:
+            for statement in HOUSEKEEPING:
+                await connection.execute(statement)
+        finally:
+            await connection.close()
+    except (OSError, asyncpg.PostgresError) as error:
+        raise BenchError(f"VACUUM or CHECKPOINT failed: {error}") from None

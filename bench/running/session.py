@@ -1,0 +1,549 @@
+"""A target under load, with its client, clock, fault injectors and sample files.
+
+    async with steady_load(SteadyLoad("replicated", folder, 60.0), progress) as session:
+        await session.begin("kill", "db1")
+        await session.wait(5)
+        await session.end()
+        audit = await session.audit()
+
+The `trial` module uses a `Session` to run a scenario's load and faults. `steady_load`
+starts a target and keeps it under a light, constant load while the caller injects
+faults one at a time. Leaving the `async with` block lets all customers finish and stops
+the target. Operations are recorded in `history.jsonl` and events in `events.jsonl`.
+Other modules compute the results from these files and from the target's stored orders.
+"""
+
+import asyncio
+import dataclasses
+import signal
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Coroutine,
+    Mapping,
+    Sequence,
+)
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    suppress,
+)
+from dataclasses import dataclass
+from functools import partial
+from importlib.resources import files
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from chandlery.bench.clients.control import Control, ControlError, primary_locator
+from chandlery.bench.clients.factory import CustomersAbroad, make_adapter
+from chandlery.bench.clients.interface import Adapter, Operation, Progress
+from chandlery.bench.errors import BenchError
+from chandlery.bench.faults.cgroups import no_cgroups
+from chandlery.bench.faults.injector import FaultInjector
+from chandlery.bench.load.generator import Clock, Generator, PreciseTimer, new_loop
+from chandlery.bench.results.descriptor import PRIMARY, drawn_places
+from chandlery.bench.results.folder import EVENTS, HISTORY, LAG, NOW, PLACES, write_json
+from chandlery.bench.results.samples import NS_PER_S, Audit, LineWriter, Record
+from chandlery.bench.targets.launch import Launcher, Running
+from chandlery.bench.workload.fault_kinds import MACHINE_LOSS
+from chandlery.bench.workload.reading import parse_scenario
+from chandlery.bench.workload.scenario import RatePoint, Scenario
+from chandlery.bench.workload.schedule import Session as Visit
+from chandlery.bench.workload.schedule import schedule
+
+if TYPE_CHECKING:
+    from chandlery.bench.faults.distances import Distances
+
+POLL_S = 0.1
+WATCH_S = 0.2
+LONG_S = 1  # The live web page counts a customer as waiting after this many seconds.
+# A target counts as healthy once no operation has failed for this many seconds.
+STEADY_S = 2.0
+# A target counts as healthy only if every kind of operation has succeeded within this
+# many seconds.
+LATELY_S = 3.0
+AGAIN_S = 60.0  # the time allowed for recovery after a fault
+BETWEEN_S = 1.5
+# Seconds from the start signal (`SteadyLoad.doors`) to the start of the load.
+OPENS_IN_S = 0.1
+# The stored orders are read up to this many times before a missing order counts as
+# lost.
+LOOKS = 4
+AUDIT_ATTEMPTS = 20
+AUDIT_PAUSE_S = 1.0
+T = TypeVar("T")
+
+
+class KeptHistory(LineWriter):
+    """A writer for the log of client operations that also keeps them in memory."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.records: list[Record] = []
+
+    def record(self, record: Record) -> None:
+        """Append one operation."""
+        self.records.append(record)
+        super().record(record)
+
+
+class OrderSource(Protocol):
+    """Access to the orders that clients placed and to those that the target stores."""
+
+    @property
+    def records(self) -> Sequence[Record]:
+        """Every completed operation."""
+
+    async def audit(self) -> Audit:
+        """Read the orders that the target holds now."""
+
+    async def wait(self, seconds: float) -> None:
+        """Wait for this many seconds."""
+
+
+class Session:
+    """One period of load on one running target. Samples are written to `folder`. Times
+    are in seconds since the start of the load.
+    """
+
+    def __init__(
+        self, running: Running, scenario: Scenario, folder: Path, progress: Progress
+    ) -> None:
+        self.running = running
+        self.descriptor = running.descriptor
+        self.scenario = scenario
+        self.operations = scenario.operations
+        self.folder = folder
+        self.progress = progress
+        client, places = scenario.client, running.folder
+        self.adapter = make_adapter(running.descriptor, places, client)
+        self.happened: list[dict[str, Any]] = []
+        # Client operations in progress, with their start times; see
+        # `Generator.waiting`.
+        self.waiting: Mapping[int, tuple[Operation, int]] = {}
+        self.writers: dict[str, LineWriter] = {}
+        self.clock: Clock
+        self._locate = primary_locator(places)
+        self._closing = AsyncExitStack()
+
+    @asynccontextmanager
+    async def connected(self) -> AsyncIterator[None]:
+        """Stay connected to the target while the `async with` block runs."""
+        if self.running.distances is not None and self.scenario.sites:
+            self.adapter = await _abroad(self.adapter, self.running, self.scenario)
+        try:
+            await self.adapter.open()
+            yield
+        finally:
+            await self._closing.aclose()
+            await self.adapter.close()
+
+    def control(self) -> Control | None:
+        """Return a new connection to the target's process supervisor, or None if there
+        is no supervisor. Each caller gets its own connection, so that one slow request
+        does not delay other callers.
+        """
+        if self.descriptor.control is None:
+            return None
+        control = Control(self.descriptor.control)
+        self._closing.push_async_callback(control.close)
+        return control
+
+    def injector(self, control: Control, no_links: str) -> FaultInjector:
+        """Return a new fault injector. `no_links` is the error message to report if a
+        network fault is requested and cannot be injected.
+        """
+        equipment = self.running.equipment
+        # Remove any remaining packet filters when the session ends, so that the target
+        # can shut down cleanly.
+        if equipment.cgroups is not None:
+            cgroups = equipment.cgroups.branch()
+            self._closing.callback(cgroups.close)
+            equipment = dataclasses.replace(equipment, cgroups=cgroups)
+        return FaultInjector(control, self.descriptor, equipment, no_links)
+
+    @asynccontextmanager
+    async def recording(
+        self, delay_s: float, *more: str, keeps_records: bool = False
+    ) -> AsyncIterator[None]:
+        """Start the clock and open the sample files. The load begins in `delay_s`
+        seconds. On exit all files are closed, even if closing one of them fails.
+        """
+        async with AsyncExitStack() as closing:
+            timer = PreciseTimer()
+            timer.open()
+            closing.callback(timer.close)
+            for name in (HISTORY, LAG, EVENTS, *more):
+                has_memory = keeps_records and name == HISTORY
+                make = KeptHistory if has_memory else LineWriter
+                self.writers[name] = make(self.folder / name)
+                closing.callback(self.writers[name].close)
+            closing.callback((self.folder / NOW).unlink, missing_ok=True)
+            self.clock = Clock.starting_in(delay_s, timer)
+            if self.running.distances is not None:
+                await closing.enter_async_context(self._map(self.running.distances))
+            yield
+
+    def _map(self, distances: "Distances") -> AbstractAsyncContextManager[None]:
+        """Tell the live web page which geographic site each component is at, and inject
+        the site outages that the user requests on that page.
+        """
+        from chandlery.bench.live.places import breaking_places
+
+        control = self.control()
+        assert control is not None, "what stands in several places was started here"
+        where = self.descriptor.as_json(), distances.sites, distances.site_of
+        write_json(self.folder / PLACES, drawn_places(*where))
+        injector = partial(self.injector, control, "")
+        return breaking_places(self.folder, injector, self.show)
+
+    def event(self, event: str, component: str = "", **facts: object) -> float:
+        """Record an event, and return its time in seconds since the load began."""
+        now_ns = self.clock.now_ns()
+        line = {"at_ns": now_ns, "event": event, "component": component, **facts}
+        self.writers[EVENTS].line(line)
+        self.happened.append(line)
+        return now_ns / NS_PER_S
+
+    def show(self) -> None:
+        """Update the files that the live web page reads: the log of operations and the
+        customers who are currently waiting.
+        """
+        self.writers[HISTORY].flush()
+        waiting = self.waiting.values()  # ordered from the longest wait to the shortest
+        buying = [
+            (at.session.customer, ns)
+            for at, ns in waiting
+            if at.step.operation == "place_order"
+        ]
+        long_ns = self.clock.now_ns() - LONG_S * NS_PER_S
+        asked_ns = [one["at_ns"] for one in self.happened if one["event"] == "asked"]
+        now: dict[str, Any] = {
+            "began_at": self.clock.wall_s,
+            "waiting": sum(ns < long_ns for _, ns in waiting),
+            "buying_since_ns": next((ns for at, ns in waiting if _is_buyer(at)), None),
+            "fault_s": max(asked_ns) / NS_PER_S if asked_ns else None,
+            "limit_s": self.scenario.objective.order_latency_ms / 1000,
+            "steps": {kind.name: kind.steps for kind in self.scenario.sessions},
+            "lost_machines": [
+                name
+                for kind, names in self.running.equipment.active
+                if kind == MACHINE_LOSS
+                for name in names
+            ],
+        }
+        if (places := self.running.equipment.places) is not None:
+            now |= {"buying": buying, "faults": places.faults}
+        write_json(self.folder / NOW, now)
+
+    @property
+    def now_s(self) -> float:
+        """Seconds since the start of the load."""
+        return self.clock.now_ns() / NS_PER_S
+
+    async def wait(self, seconds: float) -> None:
+        """Sleep for `seconds` seconds while the load keeps running."""
+        await self.clock.sleep_until(self.clock.now_ns() + int(seconds * NS_PER_S))
+
+    async def holder(self, role: str) -> str | None:
+        """Return the component that currently holds a role such as "primary"."""
+        return None if self._locate is None else await self._locate(role)
+
+    async def audit(self) -> Audit:
+        """Read all stored orders from the target. Failed reads are retried, because the
+        target may still be recovering from a fault.
+        """
+        for attempt in range(AUDIT_ATTEMPTS):
+            try:
+                return await self.adapter.audit()
+            except (BenchError, OSError):
+                if attempt == AUDIT_ATTEMPTS - 1:
+                    raise
+                await asyncio.sleep(AUDIT_PAUSE_S)
+        raise AssertionError("the loop returns or raises")
+
+
+def _is_buyer(operation: Operation) -> bool:
+    """Return whether an operation is an order, or comes before one in its session."""
+    steps = operation.session.steps[operation.position :]
+    return any(step.operation == "place_order" for step in steps)
+
+
+async def _abroad(auditor: Adapter, running: Running, scenario: Scenario) -> Adapter:
+    """Return a client that sends each customer's requests from that customer's site."""
+    assert running.distances is not None, "the target stands in several places"
+    running.distances.gather()
+    places = [
+        make_adapter(
+            await running.distances.entrances(running.descriptor, site),
+            running.folder,
+            scenario.client,
+            asks_first=True,
+        )
+        for site in range(len(scenario.sites))
+    ]
+    return CustomersAbroad(auditor, places)
+
+
+@dataclass(frozen=True, slots=True)
+class SteadyLoad:
+    """The parameters of `steady_load`.
+
+    - `load_s` is the maximum duration of the load.
+    - `faults` lists the kinds of fault that the target must support.
+    - `has_cgroups` is passed to `Launcher`.
+    - `admit` filters the planned client sessions before the load starts.
+    - `comes` is called when a session is due, and returns False to skip it.
+    - `sites` is a comma-separated list of cities for the target and its customers.
+    - `doors` is an optional event; the load does not start until it is set.
+    - `furnish` is awaited once the target runs, before any client connects.
+    - `signed` is the number of sessions whose orders are signed in advance (None: all).
+    - `scenario` is the text of a scenario that replaces `steady.toml`.
+    - `on_change` is called whenever a component's state changes.
+    """
+
+    target: str
+    folder: Path
+    load_s: float
+    sessions_per_s: float = 8.0
+    faults: Collection[str] = ()
+    has_cgroups: bool | None = None
+    admit: Callable[[Sequence[Visit]], Sequence[Visit]] = lambda visits: visits
+    sites: str = ""
+    comes: Callable[[], bool] = lambda: True
+    doors: asyncio.Event | None = None
+    furnish: Callable[[Running], Awaitable[None]] | None = None
+    signed: int | None = None
+    scenario: str = ""
+    on_change: Callable[[], None] = lambda: None
+
+
+class SteadySession(Session):
+    """A target under a light, constant load, with one fault injected at a time."""
+
+    def __init__(self, running: Running, plan: SteadyLoad, progress: Progress) -> None:
+        super().__init__(running, _scenario(plan), plan.folder, progress)
+        control = self.control()
+        if control is None:
+            raise BenchError(
+                f"{plan.target} has no control socket: no fault can be made"
+            )
+        self.supervisor = control
+        why = no_cgroups() or "the target was started without cgroups"
+        reason = f"there are no relays in this target's links, and {why}"
+        self._injector = self.injector(control, reason)
+        self._plan = plan
+        self._tasks: list[asyncio.Task[Any]] = []
+        self._generator: Generator
+
+    @property
+    def records(self) -> Sequence[Record]:
+        """Every completed operation so far."""
+        history = self.writers[HISTORY]
+        assert isinstance(history, KeptHistory), "asked for in `under_load`"
+        return history.records
+
+    @property
+    def failure(self) -> BaseException | None:
+        """The exception that ended the load task or the monitoring task, if any."""
+        ended = (t.exception() for t in self._tasks if t.done() and not t.cancelled())
+        return next(filter(None, ended), None)
+
+    @asynccontextmanager
+    async def under_load(self) -> AsyncIterator[None]:
+        """Run the load during the `async with` block. On exit, wait for the client
+        sessions that are still in progress.
+        """
+        scenario, adapter = self.scenario, self.adapter
+        designs = len(await adapter.catalogue())
+        visits = schedule(scenario, scenario.seed, designs, kept_max=0)
+        self.progress("provisioning customers")
+        signed = visits[: self._plan.signed]
+        await adapter.provision(signed, scenario.customers, self.progress)
+        if self.running.distances is not None:
+            self.running.distances.spread()
+        visits = self._plan.admit(visits)
+        load = Generator(scenario, adapter, visits, self._plan.comes)
+        self._generator, self.waiting = load, load.waiting
+        async with self.recording(load.start_delay_s, keeps_records=True):
+            work = self._sell(load)
+            self._tasks = [asyncio.create_task(w) for w in (work, self._watch())]
+            try:
+                yield
+                await self.stop_arrivals()
+            finally:
+                for task in self._tasks:
+                    task.cancel()
+                await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _sell(self, load: Generator) -> None:
+        if self._plan.doors is not None:
+            await self._plan.doors.wait()
+            self.clock = Clock.starting_in(OPENS_IN_S, self.clock.timer)
+        await load.run(self.clock, self.writers[HISTORY], self.writers[LAG])
+
+    async def stop_arrivals(self) -> None:
+        """Stop new arrivals and wait for the sessions in progress."""
+        self._generator.stop_arrivals()
+        await self._tasks[0]
+
+    async def send_home(self) -> None:
+        """Cancel the load immediately, including the sessions in progress."""
+        self._tasks[0].cancel()
+        await asyncio.wait(self._tasks[:1])
+
+    async def begin(self, kind: str, component: str) -> tuple[float, str]:
+        """Inject a fault and return its time and method, or raise NotRun."""
+        moment_s = self.event("asked", component, fault=kind)
+        method = await self._injector.begin(kind, component)
+        self.event("begun", component, fault=kind, method=method)
+        return moment_s, method
+
+    async def end(self) -> float:
+        """Undo the current fault, and return the time at which undoing began."""
+        moment_s = self.event("healing")
+        await self._injector.end()
+        self.event("healed")
+        return moment_s
+
+    async def split(self, side: Collection[str]) -> None:
+        """Undo the current fault, then partition the components in `side` from all
+        other components. Raises NotRun if the partition cannot be injected.
+        """
+        await self._injector.undo()
+        if side:
+            await self.begin("split", "+".join(sorted(side)))
+        else:
+            self.event("healed")
+
+    async def well(self, within_s: float) -> float | None:
+        """Wait until every kind of operation has worked for STEADY_S seconds. Return
+        the time of the last failure, or None if `within_s` seconds pass first.
+        """
+        deadline_s = self.now_s + within_s
+        while self.now_s < deadline_s:
+            since_s = works_since(self.records, self.operations, self.now_s)
+            if since_s is not None and self.now_s - since_s >= STEADY_S:
+                return since_s
+            await asyncio.sleep(POLL_S)
+        return None
+
+    async def _watch(self) -> None:
+        """Record an event whenever a component's state or the primary database changes.
+        Runs until cancelled.
+        """
+        control = self.control()
+        assert control is not None, "checked before"
+        states: dict[str, str] = {}
+        holder: str | None = None
+        while True:
+            with suppress(ControlError):
+                for now in await control.components(sampled=False):
+                    if states.get(now.name, "running") != now.state:
+                        self.event(now.state, now.name, exit=now.exit)
+                        self._plan.on_change()
+                    states[now.name] = now.state
+            found = await self.holder(PRIMARY)
+            if found is not None and found != holder:
+                self.event("primary", found, before=holder)
+                holder = found
+            await asyncio.sleep(WATCH_S)
+
+
+def works_since(
+    records: Sequence[Record], operations: Sequence[str], now_s: float
+) -> float | None:
+    """Return the time of the target's last recent failure, or 0 if it had none.
+
+    Return None instead if the target is not healthy at present.
+    The target is healthy only if every kind of operation has succeeded recently. The
+    absence of failures is not enough, because a hanging request has not failed yet.
+    """
+    failed_s, served = 0.0, dict.fromkeys(operations, 0.0)
+    for record in reversed(records):
+        if now_s - record.final_ns / NS_PER_S > 20 * STEADY_S:
+            break
+        for attempt in record.attempts:
+            ended_s = attempt.ended_ns / NS_PER_S
+            if attempt.outcome != "ok":
+                failed_s = max(failed_s, ended_s)
+            elif record.operation in served:
+                served[record.operation] = max(served[record.operation], ended_s)
+    lately_s = max(failed_s, now_s - LATELY_S)
+    return failed_s if all(at_s > lately_s for at_s in served.values()) else None
+
+
+@asynccontextmanager
+async def steady_load(
+    plan: SteadyLoad, progress: Progress
+) -> AsyncIterator[SteadySession]:
+    """Start the target and its load; stop both afterwards."""
+    plan.folder.mkdir(parents=True, exist_ok=True)
+    launcher = Launcher(
+        plan.target,
+        plan.folder,
+        faults=plan.faults,
+        has_cgroups=plan.has_cgroups,
+        sites=_scenario(plan).sites,
+    )
+    try:
+        progress("starting")
+        running = await launcher.start()
+        if plan.furnish is not None:
+            await plan.furnish(running)
+        session = SteadySession(running, plan, progress)
+        async with session.connected(), session.under_load():
+            yield session
+    finally:
+        await launcher.stop()
+
+
+def _scenario(plan: SteadyLoad) -> Scenario:
+    shipped = files("chandlery.bench.running") / "steady.toml"
+    text = plan.scenario or shipped.read_text(encoding="utf-8")
+    if plan.sites:
+        from chandlery.bench.workload.sites import city_tables
+
+        text += city_tables(plan.sites)
+    scenario = parse_scenario(text, "steady.toml")
+    return dataclasses.replace(
+        scenario,
+        phases=scenario.phases.holding(plan.load_s),
+        arrivals=(RatePoint(0.0, plan.sessions_per_s),),
+    )
+
+
+def run_loop(main: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on uvloop if it is installed, and otherwise on asyncio.
+
+    SIGTERM and SIGHUP cancel the coroutine, as Ctrl-C does, so that it can stop the
+    processes that it started. SystemExit is raised afterwards.
+    """
+    signals: list[int] = []
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        try:
+            return runner.run(_until_stopped(main, signals))
+        except asyncio.CancelledError:
+            if signals:
+                raise SystemExit(128 + signals[0]) from None
+            raise
+
+
+async def _until_stopped(main: Coroutine[Any, Any, T], signals: list[int]) -> T:
+    task = asyncio.current_task()
+    assert task is not None
+
+    def stop(number: int) -> None:
+        signals.append(number)
+        task.cancel()
+
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        # Leave an ignored signal alone, such as SIGHUP under nohup.
+        if signal.getsignal(number) is signal.SIG_DFL:
+            # Signal handlers can be installed only in the main thread.
+            with suppress(ValueError, RuntimeError):
+                asyncio.get_running_loop().add_signal_handler(number, stop, number)
+    return await main

@@ -1,0 +1,1 @@
+"""The arena, the story and the lab, which show the benchmark to learners."""

@@ -1,0 +1,121 @@
+"""`chandlery arena` runs the PostgreSQL shop and the blockchain shop side by side.
+
+All shops are started first. They then get the same light load, from the same moment
+until Ctrl-C or the time limit. A live web page shows the shops, and lets the user
+inject faults and change the arrival rate. To make the rate adjustable, client sessions
+are planned at the maximum rate, and each session is run or skipped when it is due. The
+arena is a demonstration, not a measurement.
+"""
+
+import argparse
+import asyncio
+import random
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from chandlery.bench.cli import ARENA_TARGETS
+from chandlery.bench.errors import BenchError, Exit
+from chandlery.bench.live.failures import Failures
+from chandlery.bench.live.server import Rate, shown_live
+from chandlery.bench.progress import Terminal
+from chandlery.bench.results.folder import RunFolder, folder_for, write_json
+from chandlery.bench.running.session import (
+    SteadyLoad,
+    SteadySession,
+    run_loop,
+    steady_load,
+)
+from chandlery.bench.targets.spec import parse_targets, standing
+
+MINUTES_MAX = 600
+PERIOD_S = 0.5
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Run the arena until Ctrl-C or the time limit."""
+    targets = tuple(arguments.target or ARENA_TARGETS)
+    specs = parse_targets(targets)
+    if any(spec.is_remote for spec in specs):
+        raise BenchError("the arena breaks what it shows: name targets that it starts")
+    if not 0 < arguments.visits <= Rate.most:
+        raise BenchError(f"--visits is at most {Rate.most:g} per second")
+    if not 0 < arguments.minutes <= MINUTES_MAX:
+        raise BenchError(f"--minutes is between 1 and {MINUTES_MAX}")
+    terminal = Terminal()
+    if arguments.sites:
+        from chandlery.bench.workload.sites import sites_of
+
+        for line in standing(sites_of(arguments.sites), specs):
+            terminal.say(line)
+    folder = RunFolder(folder_for("arena", None, Path(arguments.out)))
+    Rate(arguments.visits).write(folder.path)
+    run_loop(
+        run_arena(targets, folder, arguments.minutes, terminal, sites=arguments.sites)
+    )
+    return Exit.OK
+
+
+class Door:
+    """A filter that admits a random fraction of the planned client sessions. All
+    instances use the same random seed, so every target gets the same sessions.
+    """
+
+    def __init__(self, share: float) -> None:
+        self.share = share
+        self._random = random.Random(0)
+
+    def __call__(self) -> bool:
+        return self._random.random() < self.share
+
+
+async def run_arena(
+    targets: Sequence[str],
+    folder: RunFolder,
+    minutes: int,
+    terminal: Terminal,
+    sites: str = "",
+) -> None:
+    """Start all targets, and keep them under load for `minutes` minutes. The load
+    follows the arrival rate that the user sets on the live web page.
+    """
+    doors = [Door(Rate.read(folder.path).share) for _ in targets]
+    are_open = asyncio.Event()
+    async with AsyncExitStack() as stack:
+        page = await stack.enter_async_context(AsyncExitStack())
+        await page.enter_async_context(shown_live(folder.path, terminal))
+        sessions: list[SteadySession] = []
+        for name, door in zip(targets, doors, strict=True):
+            terminal.prefix = f"{name}: "
+            samples, load_s = folder.trial(name, 1), minutes * 60.0
+            load = SteadyLoad(
+                *(name, samples, load_s, Rate.most),
+                has_cgroups=True,
+                sites=sites,
+                comes=door,
+                doors=are_open,
+            )
+            session = await stack.enter_async_context(steady_load(load, terminal))
+            cgroups = session.running.equipment.cgroups
+            facts = {
+                "descriptor": session.descriptor.as_json(),
+                "missing": None,
+                "cgroups": None if cgroups is None else str(cgroups.folder),
+            }
+            write_json(folder.target(name) / "target.json", facts)
+            sessions.append(session)
+        # Close the page before the shops, because its packet filters would delay their
+        # shutdown.
+        stack.push_async_callback(page.aclose)
+        terminal.prefix = ""
+        are_open.set()
+        terminal.say("all are selling; Ctrl-C ends it")
+        failures = [Failures(session.folder) for session in sessions]
+        for _ in range(int(minutes * 60 / PERIOD_S)):
+            for door in doors:
+                door.share = Rate.read(folder.path).share
+            for session, failed in zip(sessions, failures, strict=True):
+                session.show()
+                if session.failure is not None:
+                    failed.report("Simulating the shoppers", session.failure)
+            await asyncio.sleep(PERIOD_S)

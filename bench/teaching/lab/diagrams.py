@@ -1,0 +1,406 @@
+"""Builds sequence diagrams from logs, and draws them as text, Mermaid and SVG.
+
+Each row of a diagram is a `Step`: a message, or an event within one participant. Client
+requests are too numerous to draw. For each fault and kind of request, a diagram
+therefore shows only the first failed request and the first successful one afterwards.
+
+Consensus messages are read from the validators' event logs. A node with the setting
+`log.events` writes every input and output of its consensus engine as a line of JSON.
+Messages appear in their wire format: RLP of [code, [height, round, digest], signature,
+...]. Only the code, height, round, digest and sending peer are read. Signatures are not
+verified, because the messages are only drawn.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from html import escape
+from pathlib import Path
+from typing import Any
+
+import orjson
+
+from chandlery.bench.results.samples import NS_PER_S, Record
+from chandlery.bench.workload.fault_kinds import MACHINE_LOSS
+from chandlery.common.ethereum import rlp
+
+LANE_WIDTH = 11
+LABEL_WIDTH_MAX = 60
+SVG_LANE, SVG_ROW, SVG_TOP, SVG_LEFT = 130, 26, 40, 90
+STEPS_MAX = 60
+SHOPPERS, TEACHER = "shoppers", "teacher"
+SHOWN = ("browse", "place_order")
+KINDS = {0: "PROPOSAL", 1: "PREPARE", 2: "COMMIT", 3: "ROUND-CHANGE"}
+DIGEST_SHOWN = 6
+FINAL = "has the block final"
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One row of a sequence diagram: a message from `source` to `targets`, or a local
+    event if there are no targets. `at_s` is in seconds since the lesson started.
+    """
+
+    at_s: float
+    source: str
+    targets: tuple[str, ...]
+    label: str
+
+
+def as_text(lanes: Sequence[str], steps: Sequence[Step]) -> list[str]:
+    """Draw a sequence diagram as text, with time running downwards. `o` marks a sender,
+    `>` and `<` mark receivers, and `*` marks an event within one participant.
+    """
+    names = [name[: LANE_WIDTH - 1].ljust(LANE_WIDTH) for name in lanes]
+    lines = [(" " * 10 + "".join(names)).rstrip()]
+    for step in steps[:STEPS_MAX]:
+        lines.append(f"{step.at_s:8.3f}  {_arrow(lanes, step)} {step.label}".rstrip())
+    if len(steps) > STEPS_MAX:
+        lines.append(f"{'':10}... and {len(steps) - STEPS_MAX} more, in the files")
+    return lines
+
+
+def _arrow(lanes: Sequence[str], step: Step) -> str:
+    """Draw one row of the text diagram."""
+    at = {name: number * LANE_WIDTH for number, name in enumerate(lanes)}
+    row = [" "] * (LANE_WIDTH * len(lanes))
+    for column in at.values():
+        row[column] = "|"
+    home = at[step.source]
+    ends = [at[name] for name in step.targets if name in at]
+    if not ends:
+        row[home] = "*"
+        return "".join(row)
+    for column in range(min([home, *ends]) + 1, max([home, *ends])):
+        row[column] = "+" if row[column] == "|" else "-"
+    for end in ends:
+        row[end] = ">" if end > home else "<"
+    row[home] = "o"
+    return "".join(row)
+
+
+def as_mermaid(lanes: Sequence[str], steps: Sequence[Step]) -> str:
+    """Return the diagram in Mermaid syntax, for editors and web pages."""
+    lines = ["sequenceDiagram"]
+    lines += [f"    participant {_word(name)} as {name}" for name in lanes]
+    for step in steps[:STEPS_MAX]:
+        label = step.label.replace(";", ",").replace("#", "")
+        note = f"{step.at_s:.3f} s {label}"
+        if not step.targets:
+            lines.append(f"    Note over {_word(step.source)}: {note}")
+        for target in step.targets:
+            lines.append(f"    {_word(step.source)}->>{_word(target)}: {note}")
+    return "\n".join(lines) + "\n"
+
+
+def as_svg(lanes: Sequence[str], steps: Sequence[Step]) -> str:
+    """Return the diagram as a standalone SVG image, dark on light."""
+    shown = steps[:STEPS_MAX]
+    at = {name: SVG_LEFT + SVG_LANE // 2 + n * SVG_LANE for n, name in enumerate(lanes)}
+    bottom = SVG_TOP + (len(shown) + 1) * SVG_ROW
+    labels = SVG_LEFT + SVG_LANE * len(lanes)
+    parts = [
+        f'<line class="lane" x1="{x}" y1="{SVG_TOP}" x2="{x}" y2="{bottom}"/>'
+        f'<text class="name" x="{x}" y="{SVG_TOP - 12}">{escape(name)}</text>'
+        for name, x in at.items()
+    ]
+    for row, step in enumerate(shown, 1):
+        y = SVG_TOP + row * SVG_ROW
+        parts.append(f'<text class="time" x="8" y="{y + 4}">{step.at_s:.3f} s</text>')
+        parts.append(
+            f'<text class="what" x="{labels}" y="{y + 4}">{escape(step.label)}</text>'
+        )
+        home = at[step.source]
+        parts.append(f'<circle cx="{home}" cy="{y}" r="3"/>')
+        parts += [
+            f'<line class="arrow" x1="{home}" y1="{y}" x2="{at[target]}" y2="{y}"/>'
+            for target in step.targets
+            if target in at
+        ]
+    width = labels + LABEL_WIDTH_MAX * 7
+    body = _SVG_STYLE + "".join(parts)
+    return (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{bottom}" '
+        f'viewBox="0 0 {width} {bottom}" role="img">{body}</svg>\n'
+    )
+
+
+def _word(name: str) -> str:
+    """Convert a name to a valid Mermaid identifier."""
+    return "".join(c if c.isalnum() else "_" for c in name)
+
+
+_SVG_STYLE = (
+    "<style>svg{background:#fff;font:12px system-ui,sans-serif;fill:#222}"
+    ".name{text-anchor:middle;font-weight:600}.time{fill:#666}"
+    ".lane{stroke:#bbb;stroke-dasharray:3 3}"
+    ".arrow{stroke:#1f5fa8;stroke-width:1.5;marker-end:url(#end)}"
+    "circle{fill:#1f5fa8}</style>"
+    '<defs><marker id="end" viewBox="0 0 8 8" refX="7" refY="4" markerWidth="7" '
+    'markerHeight="7" orient="auto"><path d="M0 0L8 4L0 8z" fill="#1f5fa8"/>'
+    "</marker></defs>"
+)
+
+
+def write_diagram(
+    folder: Path, lanes: Sequence[str], steps: Sequence[Step]
+) -> list[str]:
+    """Write the diagram as text, Mermaid and SVG files, and return the lines of the
+    text.
+    """
+    lines = as_text(lanes, steps)
+    (folder / "sequence.txt").write_text("\n".join(lines) + "\n", encoding="utf-8")
+    (folder / "sequence.mmd").write_text(as_mermaid(lanes, steps), encoding="utf-8")
+    (folder / "sequence.svg").write_text(as_svg(lanes, steps), encoding="utf-8")
+    return lines
+
+
+# Diagrams of the shop that runs on PostgreSQL
+
+
+def steps_of_shop(
+    happened: Sequence[dict[str, Any]],
+    records: Sequence[Record],
+    spans: Sequence[tuple[float, float]],
+    entrance: str,
+) -> list[Step]:
+    """Return the sequence diagram's rows for the shop that runs on PostgreSQL. `spans`
+    holds the start and end of each fault, in seconds since the load started.
+    """
+    steps = [step for line in happened if (step := _step(line)) is not None]
+    for operation in SHOWN:
+        for span in spans:
+            steps += _around(records, operation, entrance, span)
+    return sorted(steps, key=lambda step: step.at_s)
+
+
+def lanes_of_shop(components: Sequence[str], entrance: str) -> list[str]:
+    """Return the diagram's participants in order: the teacher (who injects the faults),
+    the customers, the server that they connect to, and the other servers.
+    """
+    rest = [name for name in components if name != entrance]
+    return [TEACHER, SHOPPERS, entrance, *rest]
+
+
+def _step(line: dict[str, Any]) -> Step | None:
+    at_s, component = line["at_ns"] / NS_PER_S, str(line["component"])
+    match line["event"]:
+        case "asked":
+            return Step(at_s, TEACHER, (component,), str(line["fault"]))
+        case "begun" if line["fault"] == MACHINE_LOSS:
+            return Step(at_s, component, (), "is silent")
+        case "dead":
+            return Step(at_s, component, (), f"is dead ({line['exit']})")
+        case "primary" if line.get("before"):
+            return Step(at_s, component, (), f"is the primary, after {line['before']}")
+        case "primary":
+            return Step(at_s, component, (), "is the primary")
+        case "running":
+            return Step(at_s, component, (), "runs again")
+    return None
+
+
+def _around(
+    records: Sequence[Record], operation: str, entrance: str, span: tuple[float, float]
+) -> list[Step]:
+    """Return diagram rows that show a fault's effect on one kind of request.
+
+    One row is the first failed request. The other row is the first successful request
+    after the failures.
+    """
+    begun_ns, ended_ns = (int(at_s * NS_PER_S) for at_s in span)
+    attempts = sorted(
+        (a for r in records if r.operation == operation for a in r.attempts),
+        key=lambda attempt: attempt.ended_ns,
+    )
+    failed = [
+        attempt
+        for attempt in attempts
+        if attempt.outcome != "ok"
+        and attempt.ended_ns >= begun_ns
+        and attempt.sent_ns < ended_ns + NS_PER_S
+    ]
+    if not failed:
+        return []
+    word, first, last = operation.replace("_", " "), failed[0], failed[-1]
+    why = (first.error or first.outcome)[:40]
+    told = [(first, f"first {word} not served: {why}")]
+    later = (a for a in attempts if a.outcome == "ok" and a.sent_ns >= last.sent_ns)
+    if (again := next(later, None)) is not None:
+        count = f"{len(failed)} not served in between"
+        told.append((again, f"{word} served again, {count}"))
+    return [
+        Step(attempt.ended_ns / NS_PER_S, entrance, (SHOPPERS,), label)
+        for attempt, label in told
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class LogEntry:
+    """An entry of one node's log: a message it received, or something it did."""
+
+    at_s: float
+    node: str
+    what: str
+    height: int
+    round: int
+    digest: str = ""
+    peer: str | None = None  # the sender, or None for a local event
+
+
+def read_node_log(
+    path: Path,
+    node: str,
+    names: Mapping[str, str],
+    zero_s: float,
+    newest_bytes: int | None = None,
+) -> list[LogEntry]:
+    """Read a node's consensus event log. If `newest_bytes` is given, read only that
+    number of bytes from the end of the file.
+
+    `names` maps lower-case hex addresses to node names. Each entry's time is in seconds
+    since the monotonic clock time `zero_s`.
+    """
+    found: list[LogEntry] = []
+    if not path.is_file():
+        return found
+    with path.open("rb") as lines:
+        if newest_bytes is not None:
+            lines.seek(max(0, path.stat().st_size - newest_bytes))
+        now_s = 0.0
+        for line in lines:
+            try:
+                # Use orjson because it is fast, and the log can have 100,000 lines.
+                # orjson also rejects deeply nested JSON.
+                entry = orjson.loads(line)
+            except orjson.JSONDecodeError:
+                # Skip an incomplete line. Reading may have started in the middle of a
+                # line, or the node may have been killed while writing.
+                continue
+            if "at_ms" in entry:
+                now_s = entry["at_ms"] / 1000 - zero_s
+            heard = log_entry(entry, node, names, now_s)
+            if heard is not None:
+                found.append(heard)
+    return found
+
+
+def read_simulation(lines: Iterable[str], names: Mapping[str, str]) -> list[LogEntry]:
+    """Parse the log of `chandlery simulate --log`. Times are virtual seconds."""
+    found = []
+    now_s: dict[str, float] = {}
+    for line in lines:
+        document = orjson.loads(line)
+        if "entry" not in document:
+            continue
+        host, entry = document["host"], document["entry"]
+        if "at_ms" in entry:
+            now_s[host] = entry["at_ms"] / 1000
+        heard = log_entry(entry, host, names, now_s.get(host, 0.0))
+        if heard is not None:
+            found.append(heard)
+    return found
+
+
+def log_entry(
+    entry: Mapping[str, Any], node: str, names: Mapping[str, str], at_s: float
+) -> LogEntry | None:
+    """Convert a log line to an entry, or return None if diagrams do not show it."""
+    match entry["type"]:
+        case "MessageReceived" if entry["peer"] is not None:
+            read = _wire(entry["message"].get("wire", ""))
+            if read is None:
+                return None
+            kind, height, number, digest = read
+            peer = names.get(entry["peer"].lower(), entry["peer"][:8])
+            return LogEntry(at_s, node, kind, height, number, digest, peer)
+        case "TimerFired" if entry["kind"] == "round":
+            what = "waited long enough"
+            return LogEntry(at_s, node, what, entry["height"], entry["round"])
+        case "CommitBlock":
+            told = entry["certificate"]
+            numbers = (told["height"], told["round"])
+            return LogEntry(at_s, node, FINAL, *numbers, told["digest"])
+        case "RecordEvidence":
+            signed = entry["evidence"]["first"]
+            payload = signed["payload"]
+            author = names.get(signed["author"].lower(), signed["author"][:8])
+            what = f"keeps evidence: {author} signed two {payload['type'].upper()}s"
+            return LogEntry(at_s, node, what, payload["height"], payload["round"])
+    return None
+
+
+def _wire(wire: str) -> tuple[str, int, int, str] | None:
+    """Decode a wire message to (kind, height, round, digest), or None if invalid."""
+    try:
+        parts: Any = rlp.decode(bytes.fromhex(wire))
+        code = int.from_bytes(parts[0], "big")
+        height, number = (int.from_bytes(part, "big") for part in parts[1][:2])
+        digest = parts[1][2]
+    except (ValueError, TypeError, IndexError):
+        return None
+    shown = digest.hex() if isinstance(digest, bytes) else ""
+    return KINDS.get(code, f"message {code}"), height, number, shown
+
+
+def steps_of(heard: Sequence[LogEntry], heights: Sequence[int]) -> list[Step]:
+    """Return the sequence diagram's rows for the given block heights. A message to
+    several nodes becomes one row, placed at the time when the first node received it.
+    """
+    messages: dict[tuple[str, str, int, int, str], list[LogEntry]] = {}
+    steps = []
+    for item in heard:
+        if item.height not in heights:
+            continue
+        if item.peer is None:
+            label = f"{item.what} (height {item.height}, round {item.round}"
+            label += f", block {item.digest[:DIGEST_SHOWN]})" if item.digest else ")"
+            steps.append(Step(item.at_s, item.node, (), label))
+        else:
+            key = (item.peer, item.what, item.height, item.round, item.digest)
+            messages.setdefault(key, []).append(item)
+    for (peer, what, height, number, digest), items in messages.items():
+        targets = tuple(dict.fromkeys(item.node for item in items))
+        block = f" block {digest[:DIGEST_SHOWN]}" if digest else ""
+        label = f"{what} height {height} round {number}{block}"
+        steps.append(Step(min(item.at_s for item in items), peer, targets, label))
+    return sorted(steps, key=lambda step: step.at_s)
+
+
+@dataclass(frozen=True, slots=True)
+class FinalHeight:
+    """A block height that was finalized.
+
+    `at_s` is the time at which the first node finalized it, and `round` is the
+    consensus round. `digests` holds the block hashes that the nodes finalized; more
+    than one hash means that the chain forked.
+    """
+
+    at_s: float
+    round: int
+    digests: frozenset[str]
+
+
+def finals(heard: Sequence[LogEntry]) -> dict[int, FinalHeight]:
+    """Return each block height that the nodes' logs show as finalized."""
+    found: dict[int, FinalHeight] = {}
+    for item in heard:
+        if item.what == FINAL:
+            known = found.get(
+                item.height, FinalHeight(item.at_s, item.round, frozenset())
+            )
+            first_s = min(known.at_s, item.at_s)
+            digests = known.digests | {item.digest}
+            found[item.height] = FinalHeight(first_s, known.round, digests)
+    return found
+
+
+def finals_json(found: Mapping[int, FinalHeight]) -> dict[str, Any]:
+    """Return the final heights as JSON data."""
+    return {
+        str(height): {
+            "at_s": final.at_s,
+            "round": final.round,
+            "digests": sorted(final.digests),
+        }
+        for height, final in sorted(found.items())
+    }

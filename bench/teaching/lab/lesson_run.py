@@ -1,0 +1,516 @@
+"""Runs a lesson and computes its results from the recorded data.
+
+Most lessons run real processes. Their data are the client requests, the supervisor's
+events, the node logs and a final audit of the stored orders. Every figure and sentence
+is computed from these data, never from the expected outcome.
+
+The lesson on equivocation uses `chandlery simulate` instead, which runs the real node
+code in virtual time with faults derived from a seed. The lesson needs a seed with the
+fault "a validator proposes two blocks per round", and disables the seed's other faults.
+`SEED` is such a seed. If a change to the simulator removes that fault from `SEED`,
+other seeds are tried.
+"""
+
+import asyncio
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from chandlery.bench.analysis.orders import OrderVerdict, check_orders
+from chandlery.bench.analysis.spof import Cell, Impact, Span, usual_p99s
+from chandlery.bench.clients.interface import Progress
+from chandlery.bench.commands.spof import break_part, judge
+from chandlery.bench.errors import BenchError
+from chandlery.bench.results.descriptor import PRIMARY, Descriptor
+from chandlery.bench.results.document import listed, milliseconds, plural, seconds
+from chandlery.bench.results.samples import NS_PER_S, Audit, Record
+from chandlery.bench.running.session import SteadyLoad, SteadySession, steady_load
+from chandlery.bench.targets.launch import console_command
+from chandlery.bench.teaching.lab.diagrams import (
+    FinalHeight,
+    LogEntry,
+    Step,
+    finals,
+    finals_json,
+    lanes_of_shop,
+    read_node_log,
+    read_simulation,
+    steps_of,
+    steps_of_shop,
+)
+from chandlery.bench.teaching.lab.model import Account, Lesson
+from chandlery.common.commands import table_lines
+from chandlery.common.documents import Unreadable, parse_json
+
+EVENTS_SETTING = "CHANDLERY_LOG_EVENTS"
+LOAD_S_MAX = 300.0
+QUIET_S = 4.0
+BEFORE_S = 20.0
+HEADER = [
+    "act",
+    "operation",
+    "did",
+    "served",
+    "of",
+    "p99",
+    "usual p99",
+    "outage",
+    "stall",
+]
+
+
+@dataclass(frozen=True, slots=True)
+class LessonRun:
+    """The raw data recorded during a lesson. The field `acts` lists the injected
+    faults.
+    """
+
+    descriptor: Descriptor
+    operations: tuple[str, ...]
+    quiet: Span
+    acts: tuple[Cell, ...]
+    records: tuple[Record, ...]
+    happened: tuple[dict[str, Any], ...]
+    audit: Audit
+    heard: tuple[LogEntry, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """The results that are computed from a lesson's raw data."""
+
+    usual_p99_ms: dict[str, float | None]
+    acts: tuple[Cell, ...]
+    orders: OrderVerdict
+    finals: dict[int, FinalHeight]
+
+    @property
+    def forked(self) -> list[int]:
+        """The block heights at which two different blocks were finalized."""
+        return [height for height, f in self.finals.items() if len(f.digests) > 1]
+
+    @property
+    def went_well(self) -> bool:
+        """Whether no order was lost or altered, and the chain did not fork."""
+        return self.orders.passes and not self.forked
+
+
+async def give(lesson: Lesson, folder: Path, progress: Progress) -> Account:
+    """Run a lesson on real processes and return its results for presentation."""
+    course = await run_lesson(lesson, folder, progress)
+    found = findings_of(course)
+    figures = {"lesson": lesson.name, **as_json(course, found)}
+    if course.heard:
+        figures["messages"] = messages_by_kind(course.heard)
+    return Account(
+        figures,
+        table_of(found),
+        sentences(found),
+        *diagram_of(course, found),
+        went_well=found.went_well,
+        files="figures, diagram, every request",
+    )
+
+
+async def run_lesson(lesson: Lesson, folder: Path, progress: Progress) -> LessonRun:
+    """Start the lesson's shop under load, inject each fault, check the stored orders,
+    and stop the shop.
+    """
+    faults = {act.fault for act in lesson.acts}
+    load = SteadyLoad(lesson.target, folder, LOAD_S_MAX, faults=faults)
+    with event_logs():
+        async with steady_load(load, progress) as session:
+            if await session.well(BEFORE_S) is None:
+                raise BenchError(
+                    "not every operation worked before the first act; is the machine "
+                    f"busy? See the logs in {folder}"
+                )
+            quiet_s = session.now_s
+            progress("everything works; a few seconds of peace for comparison")
+            await session.wait(QUIET_S)
+            quiet = Span(quiet_s, session.now_s)
+            acts = []
+            for act in lesson.acts:
+                progress(act.say)
+                limits_s = (act.hold_s, act.hold_s_max)
+                cell = await break_part(session, act.who, act.fault, limits_s)
+                if cell.component == PRIMARY:
+                    raise BenchError("no database is the primary; see the logs")
+                if cell.not_run is not None:
+                    raise BenchError(cell.not_run)
+                acts.append(cell)
+                await session.wait(QUIET_S / 2)
+            progress("the last shoppers leave; reading every order back")
+            await session.stop_arrivals()
+            audit = await session.audit()
+            await asyncio.to_thread(_copy_logs, session, folder)
+    return LessonRun(
+        session.descriptor,
+        session.operations,
+        quiet,
+        tuple(acts),
+        tuple(session.records),
+        tuple(session.happened),
+        audit,
+        # All nodes run on this machine, so their log times use the same monotonic clock
+        # as the load generator.
+        tuple(
+            _read_logs(session.descriptor, folder, session.clock.start_ns / NS_PER_S)
+        ),
+    )
+
+
+@contextmanager
+def event_logs() -> Iterator[None]:
+    """Enable consensus event logs (`log.events`) for nodes that are started inside the
+    `with` block.
+    """
+    before = os.environ.get(EVENTS_SETTING)
+    os.environ[EVENTS_SETTING] = "true"
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ[EVENTS_SETTING]
+        else:
+            os.environ[EVENTS_SETTING] = before
+
+
+def _copy_logs(session: SteadySession, folder: Path) -> None:
+    for component in session.descriptor.components:
+        path = session.running.folder / component.name / "logs" / "events.jsonl"
+        if path.is_file():
+            shutil.copyfile(path, folder / f"{component.name}.events.jsonl")
+
+
+def _read_logs(descriptor: Descriptor, folder: Path, zero_s: float) -> list[LogEntry]:
+    names = {
+        (component.address or "").lower().removeprefix("0x"): component.name
+        for component in descriptor.components
+    }
+    heard: list[LogEntry] = []
+    for component in descriptor.components:
+        path = folder / f"{component.name}.events.jsonl"
+        heard += read_node_log(path, component.name, names, zero_s)
+    return sorted(heard, key=lambda item: item.at_s)
+
+
+def findings_of(course: LessonRun) -> Findings:
+    """Compute a lesson's results from its raw data."""
+    records, operations = course.records, course.operations
+    usual = usual_p99s(records, operations, [course.quiet])
+    acts = tuple(judge(cell, records, operations, usual) for cell in course.acts)
+    orders = check_orders(records, course.audit.orders)
+    return Findings(usual, acts, orders, finals(course.heard))
+
+
+def table_of(found: Findings) -> list[str]:
+    """Return a table with one row per fault and operation."""
+    rows: list[Sequence[object]] = [HEADER]
+    for number, act in enumerate(found.acts, 1):
+        for name, verdict in act.operations.items():
+            rows.append(
+                [
+                    number,
+                    name.replace("_", " "),
+                    verdict.word.value,
+                    verdict.ok,
+                    verdict.asked,
+                    milliseconds(verdict.p99_ms),
+                    milliseconds(found.usual_p99_ms[name]),
+                    seconds(round(verdict.outage_s, 1)),
+                    seconds(round(verdict.longest_stall_s or 0.0, 1)),
+                ]
+            )
+    return table_lines(rows)
+
+
+def sentences(found: Findings) -> list[str]:
+    """Describe a lesson's results in sentences."""
+    lines = []
+    for number, act in enumerate(found.acts, 1):
+        lines.append(f"Act {number}, {_act_sentence(act)}")
+        if found.finals:
+            lines.append(_blocks_sentence(found.finals, act))
+    lines.append(_orders_sentence(found.orders))
+    if found.forked:
+        lines.append(f"THE CHAIN FORKED: two final blocks at {found.forked}.")
+    elif found.finals:
+        lines.append(
+            f"{plural(len(found.finals), 'height')} became final, each with one block "
+            "on all nodes whose logs were read."
+        )
+    return lines
+
+
+def _act_sentence(act: Cell) -> str:
+    by_word: dict[Impact, list[str]] = {}
+    for name, verdict in act.operations.items():
+        by_word.setdefault(verdict.word, []).append(name.replace("_", " "))
+    did = "; ".join(f"{word.value}: {', '.join(by_word[word])}" for word in by_word)
+    longest = max(one.longest_stall_s or 0.0 for one in act.operations.values())
+    again = "not well again while it was watched"
+    if act.well_again_s is not None:
+        again = f"well again {seconds(round(act.well_again_s, 1))} after its end"
+    return (
+        f"{act.fault} of {act.component} for "
+        f"{seconds(round(act.ended_s - act.begun_s, 1))} (by {act.method}): "
+        f"{did}. Longest stall, in which an operation was requested and not served: "
+        f"{seconds(round(longest, 1))}; {again}."
+    )
+
+
+def _blocks_sentence(found: dict[int, FinalHeight], act: Cell) -> str:
+    during = [f for f in found.values() if act.begun_s <= f.at_s < act.ended_s]
+    changed = sum(f.round > 0 for f in during)
+    moments = [act.begun_s, *sorted(f.at_s for f in during), act.ended_s]
+    gap = max(after - before for before, after in pairwise(moments))
+    return (
+        f"Meanwhile {plural(len(during), 'block')} became final, {changed} of them "
+        f"after a change of round; the longest time without one was "
+        f"{seconds(round(gap, 1))}."
+    )
+
+
+def _orders_sentence(orders: OrderVerdict) -> str:
+    return (
+        f"{plural(orders.acknowledged, 'order')} acknowledged: "
+        f"{len(orders.lost)} lost, {len(orders.duplicated)} there twice, "
+        f"{len(orders.altered)} altered. Of those without an answer, "
+        f"{len(orders.recovered)} are there and {len(orders.unknown)} are not."
+    )
+
+
+def as_json(course: LessonRun, found: Findings) -> dict[str, Any]:
+    """Return a lesson's results as JSON data."""
+    return {
+        "target": course.descriptor.rung,
+        "durability": course.descriptor.durability,
+        "usual_p99_ms": found.usual_p99_ms,
+        "acts": [
+            {
+                "fault": act.fault,
+                "component": act.component,
+                "method": act.method,
+                "begun_s": act.begun_s,
+                "ended_s": act.ended_s,
+                "well_again_s": act.well_again_s,
+                "operations": {name: v.as_json() for name, v in act.operations.items()},
+            }
+            for act in found.acts
+        ],
+        "orders": found.orders.counts,
+        "finals": finals_json(found.finals),
+    }
+
+
+def diagram_of(course: LessonRun, found: Findings) -> tuple[list[str], list[Step]]:
+    """Return the participants and rows of the sequence diagram for a lesson that ran on
+    real processes.
+    """
+    names = [component.name for component in course.descriptor.components]
+    if course.descriptor.world == "chain":
+        heights = drawn_heights(course, found)
+        return names, steps_of(course.heard, heights)
+    entrance = course.descriptor.endpoints[0].component
+    spans = [(act.begun_s, act.ended_s) for act in course.acts]
+    steps = steps_of_shop(course.happened, course.records, spans, entrance)
+    return lanes_of_shop(names, entrance), steps
+
+
+def drawn_heights(course: LessonRun, found: Findings) -> list[int]:
+    """Return the block heights to show in the sequence diagram.
+
+    The diagram shows the last block before the first fault, and one block after that
+    fault. For the later block, the first one with several consensus rounds is
+    preferred. Otherwise the first block after the fault is used.
+    """
+    begun_s = course.acts[0].begun_s
+    peaceful = [h for h, f in found.finals.items() if f.at_s < begun_s]
+    later = {h: f for h, f in found.finals.items() if f.at_s >= begun_s}
+    changed = [h for h, f in later.items() if f.round > 0]
+    drawn = [max(peaceful)] if peaceful else []
+    if changed or later:
+        drawn.append(min(changed or later))
+    return drawn
+
+
+def messages_by_kind(heard: tuple[LogEntry, ...]) -> dict[str, int]:
+    """Count the received consensus messages of each kind."""
+    counts: dict[str, int] = {}
+    for item in heard:
+        if item.peer is not None:
+            counts[item.what] = counts.get(item.what, 0) + 1
+    return dict(sorted(counts.items()))
+
+
+SEED, SIZE = 558, 4
+LIE = "liar B: two proposals a round"
+SEEDS_MAX = 600
+LIAR, NAMES = "B", "ABCD"
+TIMEOUT_S = 120.0
+LOG = "simulation.jsonl"
+
+
+@dataclass(frozen=True, slots=True)
+class EquivocationFindings:
+    """The results of simulating a validator that proposes two different blocks in one
+    round.
+    """
+
+    clean: bool
+    heights: dict[int, FinalHeight]
+    # Maps a block height to the hashes of the faulty validator's conflicting proposals.
+    double: dict[int, tuple[str, ...]]
+    evidence_by: dict[str, int]  # How many proofs of double signing each node recorded.
+    heard: tuple[LogEntry, ...]
+    told: dict[str, Any]
+
+
+async def give_in_simulator(
+    lesson: Lesson, folder: Path, progress: Progress
+) -> Account:
+    """Run the lesson in which a validator proposes two conflicting blocks, and return
+    its results for presentation. The diagram shows the first height at which that
+    happened.
+    """
+    found = await asyncio.to_thread(run_equivocation, folder)
+    forked = any(len(final.digests) > 1 for final in found.heights.values())
+    return Account(
+        {"lesson": lesson.name, **equivocation_json(found)},
+        [],
+        equivocation_sentences(found),
+        [*NAMES],
+        steps_of(found.heard, [min(found.double, default=1)]),
+        went_well=found.clean and not forked,
+        files="figures, diagram, event log",
+    )
+
+
+def run_equivocation(folder: Path) -> EquivocationFindings:
+    """Simulate a validator that proposes two blocks per round, and find its conflicting
+    proposals in the event log.
+    """
+    log = folder / LOG
+    seed, position = find_seed()
+    words = ["--seed", str(seed), "--keep", str(position), "--log", str(log)]
+    told = _simulate(*words)[0]
+    if told["schedule"] != [LIE]:
+        raise BenchError(f"the simulator did not keep to '{LIE}': {told['schedule']}")
+    # The simulator gives its validators fixed addresses: A is a0a0...a0, B is
+    # a1a1...a1, and so on.
+    names = {f"a{n}" * 20: name for n, name in enumerate(NAMES)}
+    with log.open(encoding="utf-8") as lines:
+        heard = read_simulation(lines, names)
+    return EquivocationFindings(
+        told["clean"],
+        finals(heard),
+        _double(heard),
+        _evidence(heard),
+        tuple(heard),
+        told,
+    )
+
+
+def find_seed() -> tuple[int, int]:
+    """Find a simulator seed that makes a validator propose two blocks per round.
+
+    Each seed generates a list of faults. Return the seed and the index of the double
+    proposal in that list. Raises BenchError if no seed is found.
+    """
+    for seed in (SEED, *range(SEEDS_MAX)):
+        schedule = _simulate("--seed", str(seed))[0]["schedule"]
+        if LIE in schedule:
+            return seed, schedule.index(LIE)
+    raise BenchError(
+        f"none of {SEEDS_MAX} seeds plans '{LIE}'; `chandlery simulate --seed N "
+        f"--size {SIZE}` shows the plan of a seed"
+    )
+
+
+def _simulate(*words: str) -> list[dict[str, Any]]:
+    """Run `chandlery simulate --json` and return its parsed output."""
+    done = subprocess.run(
+        [*console_command(), "simulate", "--size", str(SIZE), "--json", *words],
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
+    try:
+        told = parse_json(done.stdout, "the simulator's answer")
+    except Unreadable:
+        raise BenchError(f"the simulator failed: {done.stderr.strip()}") from None
+    return list(told)
+
+
+def _double(heard: list[LogEntry]) -> dict[int, tuple[str, ...]]:
+    """Return the hashes of the faulty validator's conflicting block proposals, by
+    height.
+    """
+    proposed: dict[tuple[int, int], dict[str, None]] = {}
+    for item in heard:
+        if item.what == "PROPOSAL" and item.peer == LIAR:
+            proposed.setdefault((item.height, item.round), {})[item.digest] = None
+    return {
+        height: tuple(digests)
+        for (height, _), digests in proposed.items()
+        if len(digests) > 1
+    }
+
+
+def _evidence(heard: list[LogEntry]) -> dict[str, int]:
+    counts: dict[str, int] = {}
+    for item in heard:
+        if item.what.startswith("keeps evidence"):
+            counts[item.node] = counts.get(item.node, 0) + 1
+    return dict(sorted(counts.items()))
+
+
+def equivocation_sentences(found: EquivocationFindings) -> list[str]:
+    """Describe the results of the equivocation lesson in sentences."""
+    forked = [height for height, f in found.heights.items() if len(f.digests) > 1]
+    heights = sorted(found.double)
+    lines = [
+        f"B proposed two blocks at {plural(len(heights), 'height')} "
+        f"({listed([str(height) for height in heights])}).",
+        f"{plural(len(found.heights), 'height')} became final"
+        + (f"; THE CHAIN FORKED at {forked}." if forked else ", each with one block."),
+    ]
+    changed = [h for h in heights if h in found.heights and found.heights[h].round > 0]
+    kept = [h for h in heights if h in found.heights and found.heights[h].round == 0]
+    if changed:
+        lines.append(
+            f"At {listed([str(h) for h in changed])} no block got a quorum in B's "
+            "round: the round was changed and another validator proposed."
+        )
+    if kept:
+        lines.append(
+            f"At {listed([str(h) for h in kept])} one of the two blocks got a quorum "
+            "all the same; the other could not."
+        )
+    told = [f"{name} {count}" for name, count in found.evidence_by.items()]
+    lines.append(
+        f"Evidence of double signatures was kept: {', '.join(told) or 'none'} (times)."
+    )
+    wrong = "nothing wrong" if found.clean else f"ERRORS: {found.told['findings']}"
+    lines.append(f"The simulator's checkers of the whole history found {wrong}.")
+    return lines
+
+
+def equivocation_json(found: EquivocationFindings) -> dict[str, Any]:
+    """Return the results of the equivocation lesson as JSON data."""
+    return {
+        "target": "simulator",
+        "seed": found.told["seed"],
+        "clean": found.clean,
+        "double_proposals": {str(h): list(d) for h, d in found.double.items()},
+        "evidence_kept": found.evidence_by,
+        "finals": finals_json(found.heights),
+    }

@@ -1,0 +1,62 @@
+"""The data types for a lesson in `lessons.toml` and for its results."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from chandlery.bench.teaching.lab.diagrams import Step
+
+
+@dataclass(frozen=True, slots=True)
+class Act:
+    """One fault that a lesson injects.
+
+    `who` is the component to break, by name or by role ("primary"). The fault lasts
+    between `hold_s` and `hold_s_max` seconds. `say` is printed when it starts.
+    """
+
+    fault: str
+    who: str
+    hold_s: float
+    hold_s_max: float
+    say: str
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """A question to the class, and where to find its answer."""
+
+    text: str
+    look: str
+
+
+@dataclass(frozen=True, slots=True)
+class Lesson:
+    """One lesson. `target` names the deployment that the lesson starts and breaks, or
+    is "" if the lesson runs in the simulator.
+    """
+
+    name: str
+    title: str
+    about_s: int
+    before: tuple[str, ...]
+    questions: tuple[Question, ...]
+    target: str = ""
+    acts: tuple[Act, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Account:
+    """A lesson's results for presentation: figures, table, sentences and diagram.
+
+    `went_well` is True if no invariant was violated. `files` is a text for the user
+    that names the lesson's output files.
+    """
+
+    figures: dict[str, Any]
+    table: Sequence[str]
+    sentences: Sequence[str]
+    lanes: Sequence[str]
+    steps: Sequence[Step]
+    went_well: bool
+    files: str

@@ -1,0 +1,76 @@
+"""Records the guided tour as a single web page that replays it without servers.
+
+The file is the tour's own page with inlined scripts and styles, plus a compressed list
+of every state that the page showed. Viewers can change chapters and replay the recorded
+failures.
+"""
+
+import asyncio
+import base64
+import gzip
+import tempfile
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import asdict
+from importlib.resources.abc import Traversable
+from pathlib import Path
+from typing import Any
+
+import orjson
+
+from chandlery.bench.errors import StorageError
+from chandlery.bench.teaching.story.story import Story
+from chandlery.common.pages import InlinedPage
+
+DATA = '<script type="application/gzip" id="recording">{}</script>\n  </head>'
+POLICY = '<meta http-equiv="Content-Security-Policy" content="{}" />\n    <title>'
+
+
+@asynccontextmanager
+async def recording(
+    story: Story, file: Path | None, page: Mapping[str, Traversable]
+) -> AsyncIterator[None]:
+    """Record every state of the tour's page during the `with` block, and write the
+    recording to `file` afterwards. Raises StorageError on entry if the file cannot be
+    written.
+    """
+    if file is None:
+        yield
+        return
+    try:
+        file.touch()
+    except OSError as error:
+        raise StorageError(file, error) from None
+    frames: list[orjson.Fragment] = []
+    task = asyncio.create_task(_keep(story, frames))
+    story.failures.watch(task, "Recording")
+    try:
+        yield
+    finally:
+        task.cancel()
+        text = as_page(page, {"book": asdict(story.book), "frames": frames})
+        file.write_text(text, encoding="utf-8")
+
+
+async def _keep(story: Story, frames: list[orjson.Fragment]) -> None:
+    while True:
+        state = await story.next_state()
+        # Skip the states in which the chapter's servers are still starting.
+        if state.get("is_open"):
+            # A shop's URL is useless in a replay, and may contain a customer's key.
+            shops = [{**shop, "page": ""} for shop in state["shops"]]
+            frames.append(orjson.Fragment(orjson.dumps({**state, "shops": shops})))
+
+
+def as_page(page: Mapping[str, Traversable], story: dict[str, Any]) -> str:
+    """Return one HTML document with the page's files and the recorded story."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        (folder / "static").mkdir()
+        for place, file in page.items():
+            (folder / (place or "index.html")).write_bytes(file.read_bytes())
+        whole = InlinedPage(folder)
+    data = base64.b64encode(gzip.compress(orjson.dumps(story))).decode()
+    policy = POLICY.format(f"default-src 'none'; {whole.policy}")
+    text = whole.text.replace("<title>", policy, 1)
+    return text.replace("</head>", DATA.format(data), 1)

@@ -1,0 +1,218 @@
+"""Traces one real purchase through the shop's components, with the time spent in each.
+
+Web servers log each request, including the time spent in the database. Blockchain nodes
+log their consensus events (`log.events`). A purchase is matched to these log entries by
+the times of its request and response. This works because all processes run on one
+machine and share its clock.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import orjson
+
+from chandlery.bench.live.picture import label_of
+from chandlery.bench.results.descriptor import Descriptor
+from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, Record
+from chandlery.bench.running.session import SteadySession
+from chandlery.bench.teaching.lab.diagrams import FINAL, LogEntry, read_node_log
+
+NEWEST_BYTES = 100_000  # Only this many bytes at the end of each log are read.
+CLOCKS_DIFFER_S = 0.003
+SERVERS = ("server", "web")
+ENTRANCES = ("dns", "edge", "balancer")
+KEEPERS = ("database", "server")
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One component's step in a purchase, and its duration."""
+
+    who: str
+    does: str
+    ms: float
+
+
+@dataclass(frozen=True, slots=True)
+class Way:
+    """The trace of one purchase, from the request to the response."""
+
+    order: str
+    total_ms: float
+    steps: tuple[Step, ...]
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the trace as JSON data."""
+        return asdict(self)
+
+
+def way_of(session: SteadySession, record: Record, primary: str | None) -> Way | None:
+    """Return the steps that an order went through, or None if the order cannot be
+    matched unambiguously to the logs.
+    """
+    if len(record.attempts) != 1 or record.order is None:
+        return None
+    folder, descriptor = session.running.folder, session.descriptor
+    if descriptor.world == "central":
+        at_s = session.clock.wall_s
+        lines = list(_purchases(folder / "logs", descriptor))
+        steps = steps_on_servers(descriptor, record, lines, at_s, primary)
+    else:
+        zero_ns = session.clock.start_ns
+        blocks = session.adapter.observations()
+        heights = [
+            block["number"]
+            for block in blocks
+            if block.get("final_ns") == record.final_ns + zero_ns
+        ]
+        heard = _heard(folder, descriptor, zero_ns / NS_PER_S) if heights else []
+        steps = steps_on_chain(record, [e for e in heard if e.height == heights[0]])
+    if not steps:
+        return None
+    return Way(record.order, _ms(record.final_ns - record.sent_ns), tuple(steps))
+
+
+def steps_on_servers(
+    descriptor: Descriptor,
+    record: Record,
+    lines: Sequence[Mapping[str, Any]],
+    wall_s: float,
+    primary: str | None,
+) -> list[Step]:
+    """Return an order's steps through a centralized shop, from the web server's log
+    line for that order. Return an empty list unless exactly one line matches.
+
+    `wall_s` is the Unix time at which the load started.
+    """
+    sent_s, final_s = (
+        wall_s + ns / NS_PER_S for ns in (record.sent_ns, record.final_ns)
+    )
+    fitting = [
+        line
+        for line in lines
+        if sent_s - CLOCKS_DIFFER_S <= line["at"] - line["ms"] / 1000
+        if line["at"] <= final_s + CLOCKS_DIFFER_S
+    ]
+    if len(fitting) != 1:
+        return []
+    (line,) = fitting
+    total_ms = _ms(record.final_ns - record.sent_ns)
+    roles = {part.name: part.role for part in descriptor.components}
+    doors = [role for role in ENTRANCES if role in roles.values() and role != "dns"]
+    keeper = primary or next(n for n, role in roles.items() if role in KEEPERS)
+    through = " and ".join(f"the {role}" for role in doors)
+    copies = sum(role == "database" for role in roles.values()) > 1
+    disk = "writes the order to its disk" + (", and so does a copy" if copies else "")
+    return [
+        Step(
+            "The round trip",
+            f"passes through {through}"
+            if doors
+            else "is short, because it all runs on one machine",
+            max(0.0, total_ms - line["ms"]),
+        ),
+        Step(
+            label_of(str(line["server"])),
+            "recognizes the shopper and checks price and stock",
+            line["ms"] - line["database_ms"],
+        ),
+        Step(
+            label_of(keeper) if keeper != line["server"] else "Its database",
+            disk,
+            line["database_ms"],
+        ),
+    ]
+
+
+def steps_on_chain(record: Record, heard: Sequence[LogEntry]) -> list[Step]:
+    """Return an order's steps through a blockchain shop.
+
+    The steps' durations are computed from two times in the nodes' logs: the proposal of
+    the order's block, and the block's first finalization.
+    """
+    final_s = min((e.at_s for e in heard if e.what == FINAL), default=None)
+    if final_s is None or record.accepted_ns is None:
+        return []
+    accepted_s = record.accepted_ns / NS_PER_S
+    proposals = [e for e in heard if e.what == "PROPOSAL" and e.at_s <= final_s]
+    # The logs list only proposals that were received from a peer. On a chain with a
+    # single validator, `proposals` is therefore empty.
+    checks = "checks the shopper's signature"
+    checked_ms = _ms(record.accepted_ns - record.sent_ns)
+    steps = (
+        [Step("A node", f"{checks} and tells the others", checked_ms)]
+        if proposals
+        else [Step("The node", checks, checked_ms)]
+    )
+    if proposals:
+        last = max(proposals, key=lambda entry: entry.round)
+        proposed_s = min(e.at_s for e in proposals if e.round == last.round)
+        steps += [
+            Step(
+                label_of(last.peer or ""),
+                "takes its turn and proposes a block",
+                max(0.0, proposed_s - accepted_s) * 1000,
+            ),
+            Step(
+                "The nodes",
+                "check and sign it; three of four are enough",
+                max(0.0, final_s - max(proposed_s, accepted_s)) * 1000,
+            ),
+        ]
+    else:
+        wait_ms = max(0.0, final_s - accepted_s) * 1000
+        steps.append(Step("It", "makes a block and signs it alone", wait_ms))
+    told_s = record.final_ns / NS_PER_S - max(final_s, accepted_s)
+    return [
+        *steps,
+        Step("The shopper", "hears that the order is final", max(0.0, told_s) * 1000),
+    ]
+
+
+def _ms(nanoseconds: int) -> float:
+    return nanoseconds / NS_PER_MS
+
+
+def _purchases(logs: Path, descriptor: Descriptor) -> Iterator[dict[str, Any]]:
+    """Yield the servers' latest log lines about successful purchases."""
+    for part in descriptor.components:
+        path = logs / f"{part.name}.log"
+        if part.role not in SERVERS or not path.is_file():
+            continue
+        with path.open("rb") as file:
+            if file.seek(max(0, path.stat().st_size - NEWEST_BYTES)):
+                # Skip the first line, because the seek may have landed in the middle of
+                # it.
+                file.readline()
+            for line in file:
+                if b'"database_ms"' not in line:
+                    continue
+                try:
+                    found = orjson.loads(line[line.index(b"{") :])
+                except ValueError:
+                    # The line is incomplete: the server is still writing it, or was
+                    # killed.
+                    continue
+                if found["status"] == 201:
+                    yield found
+
+
+def _heard(folder: Path, descriptor: Descriptor, zero_s: float) -> list[LogEntry]:
+    """Return the latest event log entries of all nodes."""
+    names = {
+        (part.address or "").lower().removeprefix("0x"): part.name
+        for part in descriptor.components
+    }
+    return [
+        entry
+        for part in descriptor.components
+        for entry in read_node_log(
+            folder / part.name / "logs" / "events.jsonl",
+            part.name,
+            names,
+            zero_s,
+            NEWEST_BYTES,
+        )
+    ]

@@ -1,0 +1,521 @@
+"""Finds, reads and validates scenario files."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
+
+from chandlery.bench.errors import BenchError, Fields, nearest, reading, shown
+from chandlery.bench.workload.scenario import (
+    CLIENTS,
+    CURVES,
+    FIRST_PORT,
+    HOST_FAULTS,
+    LOAD_S_MAX,
+    MAIN_ROLES,
+    NAME_MAX,
+    OPERATIONS,
+    PAST_ORDERS_MAX,
+    PRIMARY,
+    RATE_MAX,
+    SEED_MAX,
+    SERVER_CORES_MIN,
+    SITE_FAULTS,
+    SIZES,
+    TABLES,
+    TEXT_BYTES_MAX,
+    External,
+    Fault,
+    HostChoice,
+    KneeSearch,
+    Load,
+    Objective,
+    Phases,
+    RatePoint,
+    RetryRule,
+    Scenario,
+    SessionKind,
+    ThinkTime,
+    Trials,
+    Validity,
+    arrivals_of,
+    loads_of,
+    trial_scenario,
+)
+from chandlery.bench.workload.settings import (
+    SHIPPED,
+    LenientFields,
+    Problems,
+    Tables,
+    completed,
+)
+from chandlery.common.documents import parse_toml, read_text
+from chandlery.common.settings import OneOf, Within
+
+if TYPE_CHECKING:
+    from chandlery.bench.workload.sites import Site
+
+
+def find_scenario(name: str) -> Path:
+    """Return the path of a shipped scenario or a file, or raise BenchError."""
+    shipped = SHIPPED / f"{name}.toml"
+    if shipped.is_file():
+        return shipped
+    path = Path(name)
+    if path.is_file():
+        return path
+    names = sorted(p.stem for p in SHIPPED.glob("*.toml"))
+    raise BenchError(
+        f"there is no scenario '{name}'; shipped are {', '.join(names)}, or name a "
+        f"file{nearest(name, names)}"
+    )
+
+
+Check: TypeAlias = Callable[[Scenario], Iterable[str]]
+
+
+def load_scenario(path: Path, cities: str = "", check: Check | None = None) -> Scenario:
+    """Read and validate the scenario file of a new run.
+
+    A setting that has no effect is an error. `cities` is a comma-separated list of
+    sites to add. The callback `check` returns further errors in the scenario's targets
+    and faults. Raises one BenchError that lists all errors.
+    """
+    with reading():
+        text = read_text(path, TEXT_BYTES_MAX)
+        own = parse_toml(text, path.name)
+    if cities:
+        from chandlery.bench.workload.sites import city_tables
+
+        if "site" in own:
+            raise BenchError(f"--sites: {path.name} has a [[site]] of its own")
+        text = f"{text.rstrip()}\n{city_tables(cities)}"
+    scenario, problems = _read(text, path.name)
+    _check(scenario, path.name, problems, EFFECTS)
+    problems.lines += _overridden(own, scenario, problems.broken, path.name)
+    if check is not None and problems.broken.isdisjoint(("targets", "fault", "site")):
+        problems.lines += check(scenario)
+    problems.raise_all()
+    return scenario
+
+
+def parse_scenario(text: str, where: str) -> Scenario:
+    """Parse a scenario's text, such as that of a stored run. Unlike `load_scenario`,
+    this allows settings that have no effect. Raises one BenchError that lists all
+    errors.
+    """
+    scenario, problems = _read(text, where)
+    problems.raise_all()
+    return scenario
+
+
+@dataclass(frozen=True, slots=True)
+class GeneralSettings:
+    """The top-level settings of a scenario file, outside any TOML table."""
+
+    name: str
+    """The name of the scenario and of its runs' directories. It defaults to the file's
+    name.
+    """
+    size: Annotated[str, OneOf(*SIZES)]
+    """A label for the scenario's length, which reports show. It also determines the
+    default of `knee.repeats`.
+    """
+    summary: str
+    """A one-sentence description for reports."""
+    seed: Annotated[int, Within(0, SEED_MAX)]
+    """The random seed for the arrival times and the clients' choices. Every target gets
+    the same arrivals and choices.
+    """
+    time_budget_s: Annotated[float, Within(1)]
+    """The time budget of the whole run. The first trial of each load and target always
+    runs; further trials are skipped if they would exceed the budget.
+    """
+    customers: Annotated[int, Within(1, 1_000_000)]
+    """Number of customer accounts, which the sessions use in turn."""
+    patience_ms: Annotated[float, Within(1, 600_000)]
+    """The time after which a client gives up on an operation, including its retries."""
+    primary: tuple[str, ...]
+    """The metrics that matter most, declared before the measurement. `bench gate
+    --against` passes only if the data shows that they are no worse than in the earlier
+    run. Choose from `place_order_latency_ms`, `browse_latency_ms`,
+    `goodput_orders_per_s`, `cpu_ms_per_order`, `availability_rto_s` or `orders_lost`.
+    """
+    targets: tuple[str, ...]
+    """The targets to measure, unless `--target` is given."""
+    client: Annotated[str, OneOf(*CLIENTS)] = CLIENTS[0]
+    """The HTTP library that the load generator uses. The default is `aiohttp` in a
+    fully specified scenario file, meaning one that sets every non-optional setting.
+    """
+    past_orders: Annotated[int, Within(0, PAST_ORDERS_MAX)] = 0
+    """Number of orders that are placed before the load starts, to give the shop a
+    history.
+    """
+    first_port: Annotated[int, Within(1024, 65_000)] = FIRST_PORT
+    """With `--cluster`: the first TCP port that components listen on. Each component of
+    a target takes the next three ports.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Designs:
+    """How clients choose products from the catalogue."""
+
+    zipf_exponent: Annotated[float, Within(0, 5)]
+    """The exponent of the Zipf distribution of product popularity; 0 makes all products
+    equally popular.
+    """
+    quantity_max: Annotated[int, Within(1, 1000)]
+    """Maximum number of candles in an order. The quantity is drawn uniformly between 1
+    and this number.
+    """
+
+
+def _read(text: str, where: str) -> tuple[Scenario, Problems]:
+    """Parse a scenario, and return it with its errors. Invalid settings become None."""
+    with reading():
+        own = parse_toml(text, where)
+    tables, problems = completed(own, where), Problems()
+    if tables != own:
+        import tomlkit
+
+        text = tomlkit.dumps(tables)
+    fields = LenientFields.of(tables, where, problems, "")
+    fields.expect((*TABLES, "extends"))
+    general = fields.record(GeneralSettings)
+
+    def table(name: str, kind: type, **defaults: object) -> Any:
+        return fields.read(name, lambda: fields.inner(name).record(kind, **defaults))
+
+    def each(name: str, read: Callable[[LenientFields], object]) -> Any:
+        return fields.read(name, lambda: tuple(map(read, fields.list_of(name, []))))
+
+    sessions = each("session", lambda item: item.record(SessionKind))
+    if sessions == ():
+        problems.add("session", f"{where}: at least one [[session]] is needed")
+    steps = 1.0
+    if "session" not in problems.broken:
+        weight = sum(kind.weight for kind in sessions)
+        steps = sum(kind.weight * len(kind.steps) for kind in sessions) / weight
+    sites = fields.read("site", lambda: _read_sites(Fields(tables, where))) or ()
+    arrivals = fields.read(
+        "arrivals", lambda: _read_arrivals(fields.inner("arrivals"), steps, sites)
+    ) or ((), ())
+    repeats = 1 if general.size == "quick" else 3
+    scenario = Scenario(
+        **asdict(general),
+        **asdict(table("designs", Designs) or Designs(0, 1)),
+        phases=table("phases", Phases),
+        arrivals=arrivals[0],
+        think=table("think", ThinkTime),
+        retry=table("retry", RetryRule),
+        sessions=sessions,
+        faults=each("fault", lambda item: _read_fault(item, bool(sites))),
+        objective=table("objective", Objective),
+        validity=table("validity", Validity),
+        trials=table("trials", Trials) if fields.has("trials") else Trials(),
+        loads=each("load", _read_load),
+        knee=table("knee", KneeSearch, repeats=repeats) if fields.has("knee") else None,
+        source=text,
+        sites=sites,
+        site_arrivals=arrivals[1],
+        hosts=each("host", lambda item: item.record(HostChoice)),
+        externals=each("external", lambda item: item.record(External)),
+    )
+    _check(scenario, where, problems, CONSTRAINTS)
+    return scenario, problems
+
+
+def _read_sites(fields: Fields) -> "tuple[Site, ...]":
+    if not fields.has("site"):
+        return ()
+    from chandlery.bench.workload.sites import read_sites
+
+    return read_sites(fields.list_of("site"))
+
+
+def _read_arrivals(
+    fields: Fields, requests_per_session: float, sites: "Sequence[Site]"
+) -> tuple[tuple[RatePoint, ...], tuple[tuple[RatePoint, ...], ...]]:
+    """Return the total arrival rate as points, and each site's rate if it follows a
+    daily curve.
+
+    Sessions arrive as a Poisson process, whatever the target does (an open-loop load).
+    Give the rate in exactly one of three forms:
+
+    - `sessions_per_s`: a constant rate, 0.001 to 100,000. The default is 24.
+    - `curve`, `requests_per_day` and `day_s`: a daily pattern (`constant`, `ramp`,
+      `day`, `holiday` or `burst`), the number of requests in that day, and the time
+      into which the day is compressed, 24 to 86,400 seconds.
+    - `points`: a piecewise linear curve.
+    """
+    forms = [name for name in ("sessions_per_s", "curve", "points") if fields.has(name)]
+    if len(forms) > 1:
+        raise BenchError(f"{fields.where}: {' and '.join(forms)} exclude each other")
+    if not forms:
+        fields.expect(
+            ("sessions_per_s", "curve", "points", "requests_per_day", "day_s")
+        )
+        fields.finish()
+        raise BenchError(f"{fields.where}: set sessions_per_s, curve or points")
+    if fields.has("sessions_per_s"):
+        rate = fields.number("sessions_per_s", low=0.001, high=RATE_MAX)
+        fields.finish()
+        return (RatePoint(0.0, rate),), ()
+    if fields.has("curve"):
+        curve = fields.choice("curve", tuple(CURVES))
+        per_day = fields.number("requests_per_day", low=1.0)
+        day_s = fields.number("day_s", low=24.0, high=LOAD_S_MAX)
+        fields.finish()
+        if not sites:
+            return arrivals_of(curve, per_day, day_s, requests_per_session), ()
+        weight = sum(site.share for site in sites)
+        by_site = tuple(
+            arrivals_of(
+                *(curve, per_day * site.share / weight, day_s, requests_per_session),
+                utc_offset_h=site.utc_offset_h,
+            )
+            for site in sites
+        )
+        return _added_up(by_site), by_site
+    strict = Fields({"points": fields.take("points")}, fields.where)
+    points = tuple(item.record(RatePoint) for item in strict.list_of("points"))
+    fields.finish()
+    moments = [point.at_s for point in points]
+    if not points or moments != sorted(set(moments)):
+        raise BenchError(
+            f"{fields.where}.points: moments must rise from point to point"
+        )
+    if max(point.sessions_per_s for point in points) <= 0:
+        raise BenchError(f"{fields.where}.points: a rate above 0 is needed somewhere")
+    return points, ()
+
+
+def _added_up(curves: Sequence[Sequence[RatePoint]]) -> tuple[RatePoint, ...]:
+    """Sum rate curves that have their points at the same times."""
+    return tuple(
+        RatePoint(points[0].at_s, sum(point.sessions_per_s for point in points))
+        for points in zip(*curves, strict=True)
+    )
+
+
+def _read_fault(fields: LenientFields, has_sites: bool) -> Fault:
+    roles = () if fields.has("site") or fields.has("inject") else MAIN_ROLES
+    fault = fields.record(Fault, at_s=0.0, roles=roles)
+    if not has_sites or "fault" in fields.problems.broken:
+        return fault
+    hold_s = fault.hold_s and fault.hold_s + fault.later_with_sites_s
+    return replace(fault, at_s=fault.at_s + fault.later_with_sites_s, hold_s=hold_s)
+
+
+def _read_load(fields: Fields) -> Load:
+    """Read a `[[load]]` table. If it sets both `of_knee` and `sessions_per_s`, as an
+    old stored run may, `of_knee` wins.
+    """
+    if fields.has("of_knee"):
+        load = fields.record(Load, sessions_per_s=None, with_fault=False)
+        return replace(load, sessions_per_s=None)
+    if not fields.has("sessions_per_s"):
+        fields.record(Load, sessions_per_s=None, of_knee=None, with_fault=False)
+        raise BenchError(f"{fields.where}: set sessions_per_s or of_knee")
+    return fields.record(Load, of_knee=None, with_fault=False)
+
+
+# Checks that involve several settings. Each check yields error messages, to which the
+# file name is prepended. A check runs only if the settings that it needs are valid.
+
+
+def _check(
+    scenario: Scenario, where: str, problems: Problems, checks: Mapping[Check, str]
+) -> None:
+    for check, needs in checks.items():
+        if problems.broken.isdisjoint(needs.split()):
+            problems.lines += [f"{where}{line}" for line in check(scenario)]
+
+
+def _unknown(names: Iterable[str], known: Sequence[str], place: str) -> Iterator[str]:
+    for name in names:
+        if name not in known:
+            allowed = ", ".join(known)
+            yield f".{place}: {shown(name)} is none of {allowed}{nearest(name, known)}"
+
+
+def _check_primary(scenario: Scenario) -> Iterator[str]:
+    return _unknown(scenario.primary, PRIMARY, "primary")
+
+
+def _check_steps(steps: Sequence[str], place: str) -> Iterator[str]:
+    yield from _unknown(steps, OPERATIONS, f"{place}.steps")
+    if "track" in steps and "place_order" not in steps[: steps.index("track")]:
+        yield f".{place}.steps: 'track' needs an order; put 'place_order' before it"
+
+
+def _check_sessions(scenario: Scenario) -> Iterator[str]:
+    for number, kind in enumerate(scenario.sessions):
+        yield from _check_steps(kind.steps, f"session[{number}]")
+
+
+def _check_customers(scenario: Scenario) -> Iterator[str]:
+    if scenario.customers < len(scenario.sites):
+        yield ".customers: at least one for each [[site]] is needed"
+
+
+def _check_loads(scenario: Scenario) -> Iterator[str]:
+    if len({load.name for load in scenario.loads}) < len(scenario.loads):
+        yield ": two [[load]] have the same name"
+    if scenario.knee is None and any(load.of_knee for load in scenario.loads):
+        yield ": a load has of_knee; add [knee] to say how to search it"
+    for number, load in enumerate(scenario.loads):
+        yield from _check_steps(load.steps, f"load[{number}]")
+
+
+def _check_sweep(scenario: Scenario) -> Iterator[str]:
+    if (knee := scenario.knee) is None:
+        return
+    if knee.start_sessions_per_s > knee.sessions_per_s_max:
+        yield ".knee: the sweep starts above its own maximum"
+    if knee.start_sessions_per_s < (knee.sessions_per_s_min or 0):
+        yield ".knee: the sweep starts below its own minimum"
+    if 0 < (knee.server_cores or 0) < SERVER_CORES_MIN:
+        yield f".knee.server_cores: set at least {SERVER_CORES_MIN}, or 0 for no limit"
+    if knee.server_cores and any(load.of_knee for load in scenario.loads):
+        yield ".knee.server_cores: a load with of_knee needs a sweep without a limit"
+    if knee.repeats % 2 == 0:
+        yield ".knee.repeats: a majority needs an odd number"
+    if scenario.orders_per_session <= 0:
+        yield ".knee: no session places an order to judge by"
+
+
+def _check_faults(scenario: Scenario) -> Iterator[str]:
+    sites = [site.name for site in scenario.sites]
+    for number, fault in enumerate(scenario.faults):
+        place = f".fault[{number}]"
+        if fault.times > 1 and not fault.within_s:
+            yield f"{place}.times: say in 'within_s' over how many seconds they occur"
+        if fault.site and (fault.site not in sites or fault.kind not in SITE_FAULTS):
+            yield (
+                f"{place}: a '{fault.kind}' of the site {shown(fault.site)}: there are "
+                f"the sites {', '.join(sites) or '(none)'}{nearest(fault.site, sites)}"
+                f", and their faults are {', '.join(SITE_FAULTS)}"
+            )
+        target = fault.targets[0] if fault.targets else ""
+        own = trial_scenario(
+            replace(scenario, loads=()), target, None, True, fault.trial
+        )
+        held_s = own.phases.after_fault_s
+        needed_s = fault.last_s + 4 * (fault.duration_s or 0.0)
+        if fault.last_s >= held_s:
+            yield (
+                f"{place}: a '{fault.kind}' may begin {fault.last_s:g} s after the "
+                f"baseline, when the load of {held_s:g} s is over: raise "
+                "phases.after_fault_s, or the fault's hold_s"
+            )
+        elif held_s < needed_s:
+            yield (
+                f"{place}: load must be held through a fault of {fault.duration_s:g} s "
+                f"and three times its length after; raise phases.after_fault_s (or "
+                f"the fault's hold_s) to {needed_s:g} at least"
+            )
+
+
+def _check_commands(scenario: Scenario) -> Iterator[str]:
+    for number, fault in enumerate(scenario.faults):
+        place = f".fault[{number}]"
+        if bool(fault.inject) != bool(fault.heal):
+            yield f"{place}: set both 'inject' and 'heal'; 'true' does nothing"
+        if "\0" in fault.inject + fault.heal:
+            yield f"{place}: a command cannot contain a NUL character"
+        if fault.inject and not fault.targets:
+            yield f"{place}.targets: name the external target that 'inject' breaks"
+        if fault.inject and (fault.site or fault.detection_s or fault.whole_host):
+            yield f"{place}: inject excludes site, detection_s and whole_host"
+
+
+def _check_names(scenario: Scenario) -> Iterator[str]:
+    if "/" in scenario.name or len(scenario.name) > NAME_MAX:
+        yield f".name: it names a folder: no slash, and at most {NAME_MAX} characters"
+    if len({kind.name for kind in scenario.sessions}) < len(scenario.sessions):
+        yield ": two [[session]] have the same name"
+
+
+def _check_faults_run(scenario: Scenario) -> Iterator[str]:
+    loads, trials = loads_of(scenario), scenario.trials
+    if any(not fault.trial for fault in scenario.faults):
+        if not any(load.with_fault for load in loads):
+            yield ": no fault would be injected: no [[load]] has with_fault = true"
+        if not 0 < trials.with_fault <= trials.count:
+            yield f".trials: {trials.with_fault} with a fault of {trials.count} in all"
+    elif any(load.with_fault for load in scenario.loads):
+        yield ": a [[load]] has with_fault = true, but there is no [[fault]] for it"
+    for number, fault in enumerate(scenario.faults):
+        place = f".fault[{number}]"
+        if fault.whole_host and (fault.site or fault.kind not in HOST_FAULTS):
+            yield f"{place}.whole_host: use {', '.join(HOST_FAULTS)}, without a site"
+        if fault.site and fault.roles:
+            yield f"{place}.roles: no effect, because the whole site is hit"
+        if fault.kind == "crash" and fault.duration_s and not fault.inject:
+            yield f"{place}.duration_s: no effect, as a crashed process is restarted"
+        if fault.detection_s and not fault.trial:
+            yield f"{place}.detection_s: it needs a separate trial; set 'trial'"
+        if fault.repeats > 1 and not fault.trial:
+            yield f"{place}.repeats: needs 'trial'; otherwise set trials.with_fault"
+        if fault.trial in (load.name for load in loads):
+            yield f"{place}.trial: a load has the same name"
+
+
+def _check_arrivals(scenario: Scenario) -> Iterator[str]:
+    if len(scenario.arrivals) < 2:
+        return
+    if scenario.loads:
+        yield ".arrivals: the curve has no effect, because each [[load]] sets a rate"
+    phases = scenario.phases
+    held_s = max([phases.after_fault_s, *(f.hold_s or 0 for f in scenario.faults)])
+    if scenario.arrivals[-2].at_s >= (load_s := phases.fault_at_s + held_s):
+        yield (
+            f".arrivals: the curve lasts {scenario.arrivals[-1].at_s:g} s, but the "
+            f"load ends after {load_s:g} s; raise phases.baseline_s"
+        )
+
+
+CONSTRAINTS: dict[Check, str] = {
+    _check_primary: "primary",
+    _check_sessions: "session",
+    _check_customers: "customers",
+    _check_loads: "load knee",
+    _check_sweep: "knee session load",
+    _check_faults: "fault phases site",
+    _check_commands: "fault",
+}
+EFFECTS: dict[Check, str] = {
+    _check_names: "name session",
+    _check_faults_run: "fault load trials",
+    _check_arrivals: "arrivals load phases fault",
+}
+"""Checks that apply only to new runs, so that older stored runs stay readable."""
+
+
+def _overridden(
+    own: Tables, scenario: Scenario, broken: set[str], where: str
+) -> Iterator[str]:
+    """Yield an error for each setting in the file that conflicts with another one."""
+
+    def written(name: str, empty: Any) -> Any:
+        return empty if name in broken else own.get(name) or empty
+
+    for number, load in enumerate(written("load", [])):
+        if "of_knee" in load and "sessions_per_s" in load:
+            yield f"{where}.load[{number}]: set sessions_per_s or of_knee, not both"
+    timeout_ms = written("retry", {}).get("attempt_timeout_ms", 0)
+    if "patience_ms" not in broken and timeout_ms > scenario.patience_ms:
+        yield f"{where}.retry.attempt_timeout_ms: no effect above patience_ms"
+    mean_ms = written("think", {}).get("mean_ms", 0)
+    if mean_ms and mean_ms > scenario.think.max_ms:
+        yield f"{where}.think.mean_ms: it is above max_ms"
+    trips: dict[frozenset[str], float] = {}
+    for site in written("site", []):
+        for other, ms in site.get("round_trips_ms", {}).items():
+            if trips.setdefault(frozenset((site["name"], other)), ms) != ms:
+                yield (
+                    f"{where}: two different round trips between {shown(site['name'])} "
+                    f"and {shown(other)}"
+                )

@@ -1,0 +1,293 @@
+"""Generates the schedule of client sessions from a scenario and a seed.
+
+The workload is partly open, as in real shops. Sessions arrive as a Poisson process
+whatever the target does, and each step starts a think time after the last response. The
+same scenario, seed and catalogue size give the same schedule for every target.
+
+Source: Schroeder, Wierman, Harchol-Balter, "Open Versus Closed: A Cautionary Tale",
+NSDI 2006 (partly open systems); thinning after Lewis and Shedler, 1979.
+"""
+
+import hashlib
+import math
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from hashlib import shake_128
+from itertools import accumulate, islice, pairwise
+from random import Random
+from typing import overload
+
+from chandlery.bench.workload.scenario import Fault, RatePoint, Scenario, SessionKind
+
+# Maximum number of sessions to keep in memory, at 800 bytes each. Longer schedules are
+# generated on demand.
+KEPT_SESSIONS_MAX = 100_000
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One operation of a session.
+
+    `design` is an index into the catalogue, most popular first. `reference` is the
+    buyer's 32-byte idempotency key in hex, which is the same for both backends.
+    """
+
+    operation: str
+    think_ms: float
+    design: int
+    quantity: int
+    reference: str
+
+
+@dataclass(frozen=True, slots=True)
+class Session:
+    """One session, in which `customer` arrives at `start_s` and takes the steps."""
+
+    number: int
+    start_s: float
+    customer: int
+    kind: str
+    steps: tuple[Step, ...]
+
+
+class Schedule(Sequence[Session]):
+    """A lazy sequence that regenerates its sessions on every iteration, for runs that
+    would not fit into memory.
+    """
+
+    def __init__(self, make: Callable[[], Iterator[Session]]) -> None:
+        self._make = make
+
+    def __iter__(self) -> Iterator[Session]:
+        return self._make()
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self._make())
+
+    @overload
+    def __getitem__(self, at: int) -> Session: ...
+
+    @overload
+    def __getitem__(self, at: slice) -> Sequence[Session]: ...
+
+    def __getitem__(self, at: int | slice) -> Session | Sequence[Session]:
+        """Return the session or slice at `at`, by generating all sessions up to it.
+        Negative indices are not supported.
+        """
+        if isinstance(at, slice):
+            return tuple(islice(self._make(), at.start, at.stop, at.step))
+        for session in islice(self._make(), at, None):
+            return session
+        raise IndexError(at)
+
+
+def schedule(
+    scenario: Scenario, seed: int, designs: int, kept_max: int | None = None
+) -> Sequence[Session]:
+    """Return all client sessions of a trial, in order of arrival.
+
+    If more than `kept_max` sessions are expected, they are generated on demand instead
+    of being kept in memory. Pass 0 to get the first session without any delay.
+    """
+    most = KEPT_SESSIONS_MAX if kept_max is None else kept_max
+    if expected_sessions(scenario) <= most:
+        return make_plan(scenario, seed, designs)
+    return Schedule(lambda: _sessions(scenario, seed, designs))
+
+
+def expected_sessions(scenario: Scenario) -> float:
+    """Return the expected number of sessions: the integral of the arrival rate."""
+    points, end_s = scenario.arrivals, scenario.phases.load_s
+    moments = [0.0, *(p.at_s for p in points if 0 < p.at_s < end_s), end_s]
+    return sum(
+        (later - earlier) * (rate_at(points, earlier) + rate_at(points, later)) / 2
+        for earlier, later in pairwise(moments)
+    )
+
+
+def make_plan(scenario: Scenario, seed: int, designs: int) -> tuple[Session, ...]:
+    """Return all sessions in order of arrival. `designs` is the catalogue's size."""
+    return tuple(_sessions(scenario, seed, designs))
+
+
+def _sessions(scenario: Scenario, seed: int, designs: int) -> Iterator[Session]:
+    arrivals = Random(f"{seed}/arrivals")
+    choices = Random(f"{seed}/choices")
+    weights = tuple(accumulate(kind.weight for kind in scenario.sessions))
+    wanted = zipf_cumulative(designs, scenario.zipf_exponent)
+    visitors = Visitors(scenario, seed)
+    for number, start_s in enumerate(
+        arrival_times(arrivals, scenario.arrivals, scenario.phases.load_s)
+    ):
+        kind = scenario.sessions[_pick(choices, weights)]
+        steps = _steps(scenario, kind, choices, wanted)
+        steps = tuple(
+            _with_reference(step, seed, number, position)
+            for position, step in enumerate(steps)
+        )
+        yield Session(number, start_s, visitors.next(start_s), kind.name, steps)
+
+
+class Visitors:
+    """Picks the customer for each session, round-robin.
+
+    With several sites, a site is first drawn at random. Sites are weighted by their
+    share of the customers or, with a daily curve, by their current arrival rate.
+    """
+
+    def __init__(self, scenario: Scenario, seed: int) -> None:
+        self._scenario = scenario
+        self._random = Random(f"{seed}/sites")
+        self._came = [0] * max(1, len(scenario.sites))
+
+    def next(self, at_s: float) -> int:
+        """Return the customer for a session that arrives at `at_s`."""
+        scenario, site = self._scenario, 0
+        if scenario.sites:
+            shares = [site.share for site in scenario.sites]
+            if scenario.site_arrivals:
+                shares = [rate_at(points, at_s) for points in scenario.site_arrivals]
+            site = _pick(self._random, tuple(accumulate(shares)))
+        number, count = self._came[site], len(self._came)
+        self._came[site] += 1
+        inside = number % customers_in(scenario.customers, site, count)
+        return customer_of(inside, site, count)
+
+
+def fault_moments(fault: Fault, seed: str) -> list[float]:
+    """Return the times at which to inject a fault, in seconds since the start of the
+    fault phase. The times are the same for every target.
+    """
+    if not fault.within_s:
+        return [fault.at_s]
+    random = Random(f"{seed}/faults")
+    return sorted(random.uniform(fault.at_s, fault.last_s) for _ in range(fault.times))
+
+
+def arrival_times(
+    random: Random, points: Sequence[RatePoint], until_s: float
+) -> Iterator[float]:
+    """Yield the arrival times, in seconds, of a Poisson process in [0, until_s)."""
+    rate_max = max(point.sessions_per_s for point in points)
+    now_s = 0.0
+    while True:
+        now_s += random.expovariate(rate_max)
+        if now_s >= until_s:
+            return
+        if random.random() * rate_max < rate_at(points, now_s):
+            yield now_s
+
+
+def rate_at(points: Sequence[RatePoint], at_s: float) -> float:
+    """Return the arrival rate at a time: linear between points, constant outside."""
+    after = bisect_right([point.at_s for point in points], at_s)
+    if after == 0:
+        return points[0].sessions_per_s
+    if after == len(points):
+        return points[-1].sessions_per_s
+    left, right = points[after - 1], points[after]
+    share = (at_s - left.at_s) / (right.at_s - left.at_s)
+    return left.sessions_per_s + share * (right.sessions_per_s - left.sessions_per_s)
+
+
+def zipf_cumulative(count: int, exponent: float) -> tuple[float, ...]:
+    """Return the cumulative sums of 1/rank**exponent for ranks 1 to `count`."""
+    return tuple(
+        accumulate(1.0 / math.pow(rank, exponent) for rank in range(1, count + 1))
+    )
+
+
+def _steps(
+    scenario: Scenario, kind: SessionKind, random: Random, wanted: Sequence[float]
+) -> tuple[Step, ...]:
+    steps = []
+    for position, operation in enumerate(kind.steps):
+        think_ms = 0.0
+        if position and scenario.think.mean_ms > 0:
+            think_ms = random.expovariate(1.0 / scenario.think.mean_ms)
+        steps.append(
+            Step(
+                operation,
+                min(think_ms, scenario.think.max_ms),
+                _pick(random, wanted),
+                random.randint(1, scenario.quantity_max),
+                "",
+            )
+        )
+    return tuple(steps)
+
+
+def _with_reference(step: Step, seed: int, session: int, position: int) -> Step:
+    digest = hashlib.sha256(f"{seed}/{session}/{position}".encode()).hexdigest()
+    return Step(step.operation, step.think_ms, step.design, step.quantity, digest)
+
+
+def _pick(random: Random, cumulative: Sequence[float]) -> int:
+    return bisect_right(
+        cumulative, random.random() * cumulative[-1], 0, len(cumulative) - 1
+    )
+
+
+# Dividing the customers into shards, one per load generator. All sessions of a customer
+# belong to the same shard, because one client must assign that customer's nonces and
+# see the address changes in order. Each session keeps its time and number. Within a
+# shard, customers are renumbered from 0, so that each generator creates only its own
+# customers.
+
+
+def shard_of(customer: int, shards: int) -> int:
+    """Return the index of the load generator or site that a customer belongs to."""
+    return customer % shards
+
+
+def shard_plan(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Session]:
+    """Return the sessions of one shard (a subset of the customers) in order of arrival.
+    Customer numbers are unchanged.
+    """
+
+    def mine() -> Iterator[Session]:
+        return (s for s in plan if shard_of(s.customer, shards) == shard)
+
+    return Schedule(mine) if isinstance(plan, Schedule) else list(mine())
+
+
+def plan_inside(plan: Sequence[Session], shard: int, shards: int) -> Sequence[Session]:
+    """Return the sessions of one shard (a subset of the customers), with those
+    customers renumbered from 0.
+    """
+    mine = shard_plan(plan, shard, shards)
+
+    def inside() -> Iterator[Session]:
+        return (counted_inside(session, shards) for session in mine)
+
+    return Schedule(inside) if isinstance(plan, Schedule) else list(inside())
+
+
+def customers_in(customers: int, shard: int, shards: int) -> int:
+    """Return how many of the customers are assigned to the shard `shard`."""
+    return len(range(shard, customers, shards))
+
+
+def counted_inside(session: Session, shards: int) -> Session:
+    """Return the session with its customer renumbered from 0 within the customer's
+    shard.
+    """
+    return replace(session, customer=session.customer // shards)
+
+
+def customer_of(inside: int, shard: int, shards: int) -> int:
+    """Convert a customer's number within its shard (`inside`) to its global number."""
+    return inside * shards + shard
+
+
+# Size of an encrypted delivery address: an ephemeral P-256 point, a nonce, an
+# authentication tag and a short address.
+ENVELOPE_BYTES = 125
+
+
+def sealed_address(session: int, version: int) -> bytes:
+    """Return pseudorandom bytes that stand in for an encrypted delivery address. Every
+    target gets the same bytes. A different `version` gives a different address.
+    """
+    return shake_128(f"address/{session}/{version}".encode()).digest(ENVELOPE_BYTES)
