@@ -1,6 +1,6 @@
 """Breaks down the CPU time of an empty block and of an order, against a lower bound.
 
-    python -m tools.cpu_parts [--seconds 20] [--python PROGRAM]
+    python -m tools.cpu_parts [--seconds 20] [--only cpu|counts] [--python PROGRAM]
     make bench-parts
 
 Four validators run on this machine. The tool measures CPU time, not wall-clock time, so
@@ -11,6 +11,9 @@ time by task. Each order gets a block of its own, and idle CPU usage is subtract
 The lower bound ("floor") is the work that the protocol requires of any implementation:
 signatures, hashes, fsyncs, messages and EVM execution. The cost of each operation is
 measured on this machine during the same run.
+
+A second network, without the profiler, counts wake-ups, system calls, frames, thread
+hand-offs, fsyncs and bytes written per block (`tools.block_counts`).
 
 The profiled nodes are interpreted, because compiled code has no Python frames to
 sample. The gain from compiling is measured separately, with two nodes of each kind in
@@ -49,6 +52,8 @@ from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_networ
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey, recover
 from chandlery.node.primitives.types import Address
+from tools import block_counts
+from tools.block_counts import Counts, Required
 from tools.cluster import chandlery
 
 VALIDATORS = 4
@@ -193,6 +198,11 @@ class Network:
             height = max(height, int(call(place.rpc_url, "eth_blockNumber"), 16))
         return Reading(time.monotonic(), height, threads, jobs, evm_s)
 
+    def counts(self) -> Counts:
+        """Sum the counts of nodes that `block_counts.start_node` has started."""
+        nodes = zip(self.places, self.processes, strict=True)
+        return sum((block_counts.read_counts(*node) for node in nodes), Counter())
+
     def height(self) -> int:
         """Return the first node's latest block number."""
         return int(call(self.places[0].rpc_url, "eth_blockNumber"), 16)
@@ -323,6 +333,24 @@ def one_order(directory: Path, seconds: float) -> Parts:
         asyncio.run(order(network, shop, count))
         after = network.read()
     return between(before, after, count, idle)
+
+
+def count_operations(directory: Path, seconds: float, orders: int) -> str:
+    """Count the operations per block, and return them as a table. `orders` is 0 for
+    empty blocks, or 1 for orders that arrive one at a time.
+    """
+    consensus = ConsensusConfig() if orders else EMPTY
+    with running(directory, consensus, block_counts.start_node) as network:
+        shop = warm_shop(network) if orders else ""
+        wait_until(lambda: network.height() > 1, "the first blocks", START_S)
+        before, first = network.counts(), network.height()
+        if orders:
+            asyncio.run(order(network, shop, max(1, int(seconds / ORDER_EVERY_S))))
+        else:
+            time.sleep(seconds)
+            wait_until(lambda: network.height() > first, "another block", START_S)
+        counts, blocks = network.counts() - before, network.height() - first
+    return block_counts.table(counts, blocks, Required(VALIDATORS, QUORUM, orders))
 
 
 def compiled_share(directory: Path, seconds: float) -> float | None:
@@ -458,15 +486,9 @@ def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
     """
     key, digest = PrivateKey(b"\x01" * 32), keccak256(b"floor")
     seal = key.sign(digest)
-    votes = 2 * QUORUM
-    others = VALIDATORS - 1
-    # Count the consensus messages that must be received. The PROPOSAL goes to all other
-    # validators. In both voting phases, each member of a quorum needs the votes of the
-    # other members. The remaining validators need a quorum of COMMITs.
-    heard = others + votes * (QUORUM - 1) + QUORUM * (VALIDATORS - QUORUM)
-    recovered = heard + orders * VALIDATORS
-    made = 1 + votes
-    messages = heard + orders * (others + 2)
+    required = Required(VALIDATORS, QUORUM, orders)
+    recovered = required.consensus_messages + orders * VALIDATORS
+    made = 1 + required.votes
     with fsynced(directory) as flush, sent() as send:
         return [
             Need("signatures made", made, cost_us(lambda: key.sign(digest))),
@@ -474,11 +496,8 @@ def floor(directory: Path, evm_us: float, orders: int) -> list[Need]:
                 "signers recovered", recovered, cost_us(lambda: recover(digest, seal))
             ),
             Need("hashes", made + recovered, cost_us(lambda: keccak256(bytes(600)))),
-            # Three kinds of fsync are needed. A validator logs each vote before sending
-            # it. A validator stores the block body before sending a COMMIT. Every node
-            # stores the final block.
-            Need("fsyncs", votes + QUORUM + VALIDATORS, cost_us(flush)),
-            Need("messages sent and received", messages, cost_us(send)),
+            Need("fsyncs", required.fsyncs, cost_us(flush)),
+            Need("messages sent and received", required.messages, cost_us(send)),
             Need("EVM and state", 1, evm_us),
         ]
 
@@ -551,8 +570,8 @@ def _largest(parts: dict[str, float]) -> list[tuple[str, float]]:
     return sorted(parts.items(), key=lambda row: -row[1])
 
 
-def main(seconds: float, python: str | None = None) -> None:
-    """Run all measurements and print the results.
+def main(seconds: float, python: str | None = None, only: str | None = None) -> None:
+    """Run all measurements, or `only` "cpu" or "counts", and print the results.
 
     If `python` names another interpreter, run only one measurement: a comparison of the
     nodes' CPU time under that interpreter and under the current one.
@@ -566,10 +585,16 @@ def main(seconds: float, python: str | None = None) -> None:
             ("one empty block", empty_block, 0),
             ("one order, alone in its block", one_order, 1),
         ):
-            parts = measure(directory / str(orders), seconds)
-            needs = floor(directory, parts.evm, orders)
-            print(table(title, parts, needs), flush=True)
-        if share := compiled_share(directory / "compiled", seconds):
+            if only == "counts":
+                print(f"{title}, over {VALIDATORS} nodes")
+            else:
+                parts = measure(directory / str(orders), seconds)
+                needs = floor(directory, parts.evm, orders)
+                print(table(title, parts, needs), flush=True)
+            if only != "cpu":
+                counted = directory / f"counts{orders}"
+                print(count_operations(counted, seconds, orders), flush=True)
+        if not only and (share := compiled_share(directory / "compiled", seconds)):
             print(f"compiled nodes use {share:.2f} times the CPU of interpreted ones")
 
 
@@ -598,8 +623,13 @@ if __name__ == "__main__":
         metavar="PROGRAM",
         help="compare with nodes that run under this other Python",
     )
+    parser.add_argument(
+        "--only",
+        choices=("cpu", "counts"),
+        help="measure only the CPU time, or only count operations",
+    )
     parser.add_argument("--node", nargs=2, help=argparse.SUPPRESS)
     chosen = parser.parse_args()
     if chosen.node:
         sys.exit(run_node(*chosen.node))
-    main(chosen.seconds, chosen.python)
+    main(chosen.seconds, chosen.python, chosen.only)

@@ -1,0 +1,113 @@
+"""Tests of counting operations per block, and upper bounds on those counts."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from chandlery.common.timing import wait_until
+from tools import block_counts, cpu_parts
+from tools.block_counts import (
+    EVENT_LOOP,
+    FRAMES,
+    FSYNCS,
+    HAND_OFFS,
+    SYSTEM_CALLS,
+    WAKE_UPS,
+    Counts,
+    Required,
+    count_calls,
+    table,
+)
+
+BLOCKS = 20
+NO_TIMEOUTS = replace(cpu_parts.EMPTY, round_timeout_ms=600_000)
+"""Settings under which no round times out, however busy the machine is."""
+
+
+def test_a_trace_counts_interrupted_calls_once_and_only_blocking_polls() -> None:
+    log = (
+        "7     write(0x5, 0x7f, 0x10) = 0x10\n"
+        "12345 fdatasync(0x9 <unfinished ...>\n"
+        "7     write(0x6, 0x7f, 0x10) = 0x10\n"
+        "12345 <... fdatasync resumed>) = 0\n"
+        "7     epoll_pwait(0x3, 0x7f, 0x400, 0, 0, 0x8) = 0\n"
+        "7     epoll_pwait(0x3, 0x7f, 0x400, 0x32, 0, 0x8) = 0x1\n"
+    )
+    assert count_calls(log, {"12345": "disk"}) == {
+        (SYSTEM_CALLS, "write"): 2,
+        (SYSTEM_CALLS, "fdatasync"): 1,
+        (SYSTEM_CALLS, "epoll_pwait"): 2,
+        (FSYNCS, "disk"): 1,
+        (WAKE_UPS, ""): 1,
+    }
+
+
+def test_the_table_shows_counts_per_block_beside_the_required_numbers() -> None:
+    counts = Counter({(FRAMES, "PrepareMessage"): 120, (FRAMES, "Status"): 30})
+    shown = table(counts, 10, Required(validators=4, quorum=3, orders=0))
+    rows = [line.split() for line in shown.splitlines()]
+    assert ["frames", "sent", "15.0", "18"] in rows
+    assert ["Status", "3.0"] in rows
+    assert ["fsyncs", "no", "strace", "13"] in rows
+
+
+@pytest.fixture(scope="module")
+def measured(tmp_path_factory: pytest.TempPathFactory) -> tuple[Counts, int]:
+    """Return the counts of four real nodes, and the number of heights at which any of
+    them can have worked meanwhile.
+    """
+    directory = tmp_path_factory.mktemp("counts") / "net"
+    with cpu_parts.running(directory, NO_TIMEOUTS, block_counts.start_node) as network:
+
+        def heights() -> list[int]:
+            urls = [place.rpc_url for place in network.places]
+            return [int(cpu_parts.call(url, "eth_blockNumber"), 16) for url in urls]
+
+        def is_full_mesh() -> bool:
+            urls = [place.rpc_url for place in network.places]
+            return all(cpu_parts.call(url, "net_peerCount") == "0x3" for url in urls)
+
+        wait_until(is_full_mesh, "a full mesh", 300)
+        connected = max(heights())
+        wait_until(lambda: min(heights()) > connected + 3, "the warm-up", 300)
+        first, before = min(heights()), network.counts()
+        last = max(heights()) + BLOCKS
+        wait_until(lambda: min(heights()) >= last, "the measured blocks", 300)
+        return network.counts() - before, max(heights()) + 1 - first
+
+
+@pytest.mark.system
+@pytest.mark.timeout(900)
+def test_each_consensus_message_is_sent_once_to_each_peer(
+    measured: tuple[Counts, int],
+) -> None:
+    counts, heights = measured
+    assert 0 < counts[FRAMES, "ProposalMessage"] <= 3 * heights
+    assert 0 < counts[FRAMES, "PrepareMessage"] <= 12 * heights
+    assert 0 < counts[FRAMES, "CommitMessage"] <= 12 * heights
+    assert counts[FRAMES, "RoundChangeMessage"] == 0
+
+
+@pytest.mark.system
+@pytest.mark.timeout(900)
+def test_a_block_takes_one_disk_hand_off_per_signed_message_and_stored_block(
+    measured: tuple[Counts, int],
+) -> None:
+    counts, heights = measured
+    assert 0 < counts[HAND_OFFS, "disk"] <= (1 + 4 + 4 + 4) * heights
+
+
+@pytest.mark.system
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(not block_counts.can_trace(), reason="strace cannot trace here")
+def test_fsyncs_per_block_are_bounded_and_never_on_the_event_loop(
+    measured: tuple[Counts, int],
+) -> None:
+    """Each node flushes its PREPARE, the body, its COMMIT and the final block, and the
+    proposer its PROPOSAL. One more per block covers files that are started anew.
+    """
+    counts, heights = measured
+    assert 0 < counts[FSYNCS, "disk"] <= (4 * 4 + 1 + 1) * heights
+    assert counts[FSYNCS, EVENT_LOOP] == 0
+    assert counts[WAKE_UPS, ""] > 0

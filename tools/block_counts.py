@@ -1,0 +1,234 @@
+"""Counts the operations that running nodes perform, for `tools.cpu_parts`.
+
+    python -m tools.block_counts NODE_DIR       # one node that counts its operations
+
+The counts come from three sources. The node counts its frames and its hand-offs to
+worker threads. /proc (Linux) gives the bytes written to disk. `strace` logs the system
+calls, among them the event loop's waits and all fsyncs; those rows are missing if it is
+not installed or may not trace.
+
+Consensus frames, hand-offs and fsyncs have upper bounds that hold on any machine. The
+other counts vary with its load: one wake-up may serve several events, and slower blocks
+each get a larger share of the periodic messages.
+"""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.timing import wait_until
+from chandlery.node.compiled.loading import SWITCH
+from chandlery.node.networks.layout import NodePlace
+
+WAKE_UPS = "event loop wake-ups"
+SYSTEM_CALLS = "system calls"
+FRAMES = "frames sent"
+HAND_OFFS = "thread hand-offs"
+FSYNCS = "fsyncs"
+BYTES_WRITTEN = "bytes written to disk"
+EVENT_LOOP = "loop"
+
+Counts = Counter[tuple[str, str]]
+"""Numbers of operations by (row, detail), such as (FRAMES, "PrepareMessage")."""
+
+STRACE = ("strace", "-D", "-f", "-qq", "-e", "raw=all", "-e", "signal=none", "-o")
+"""With -D the node stays a direct child process, so that it receives our signals."""
+TRACED_CALL = re.compile(r"^(\d+) +(\w+)\(", re.MULTILINE)
+BLOCKING_POLL = re.compile(r" epoll_p?wait\((?:\w+, ){3}0x")
+"""Matches a poll whose timeout is not zero, which lets the event loop sleep."""
+FLUSHES = ("fsync", "fdatasync")
+REPORT_TIMEOUT_S = 120.0
+MIN_SHOWN = 0.5
+"""Details that occur less often than this per block are left out of the table."""
+VOTE_BYTES, SEAL_BYTES, HEADER_BYTES, ORDER_BYTES = 40, 65, 600, 1_000
+"""Approximate sizes of a logged vote, a signature, a block header, and an order with
+its receipt.
+"""
+
+
+# --- Code that runs inside a node ---
+
+
+def run_node(directory: Path) -> int:
+    """Run `chandlery start DIRECTORY`, and write its counts to a file on SIGUSR1."""
+    from chandlery.node.cli.main import main
+    from chandlery.node.storage.system import ThreadOffload
+    from chandlery.node.transport.mesh import MeshCounters
+
+    counts: Counts = Counter()
+
+    def on_hand_off(thread: Any, _work: object) -> None:
+        counts[HAND_OFFS, thread._name] += 1
+
+    def on_sent(_: object, message: object, _size: int, copies: int) -> None:
+        counts[FRAMES, type(message).__name__] += copies
+
+    def report(*_: object) -> None:
+        draft = directory / "counts.new"
+        draft.write_text(json.dumps(list(counts.items())))
+        draft.replace(directory / "counts.json")
+
+    _observe(ThreadOffload, "__call__", on_hand_off)
+    _observe(MeshCounters, "sent", on_sent)
+    signal.signal(signal.SIGUSR1, report)
+    return main(["start", str(directory)])
+
+
+def _observe(owner: type, method: str, observer: Callable[..., None]) -> None:
+    original = getattr(owner, method)
+
+    def observed(*arguments: object) -> object:
+        observer(*arguments)
+        return original(*arguments)
+
+    setattr(owner, method, observed)
+
+
+# --- Starting and reading a node ---
+
+
+@cache
+def can_trace() -> bool:
+    """Return whether `strace` is installed and permitted to trace a process."""
+    try:
+        probe = subprocess.run([*STRACE, "/dev/stdout", "true"], capture_output=True)
+    except OSError:
+        return False
+    return b"exit" in probe.stdout
+
+
+def start_node(place: NodePlace) -> "subprocess.Popen[bytes]":
+    """Start a node that counts its operations. It is interpreted, because the methods
+    of a compiled class cannot be replaced.
+    """
+    command = [sys.executable, "-m", "tools.block_counts", str(place.directory)]
+    if can_trace():
+        command = [*STRACE, str(place.directory / "strace.log"), *command]
+    environment, silent = os.environ | {SWITCH: "1"}, subprocess.DEVNULL
+    return subprocess.Popen(command, env=environment, stdout=silent, stderr=silent)
+
+
+def read_counts(place: NodePlace, process: "subprocess.Popen[bytes]") -> Counts:
+    """Return the operations that a node has performed since it started."""
+    report, proc = place.directory / "counts.json", Path(f"/proc/{process.pid}")
+    report.unlink(missing_ok=True)
+    process.send_signal(signal.SIGUSR1)
+    wait_until(report.exists, "the node's counts", REPORT_TIMEOUT_S)
+    rows = json.loads(report.read_text())
+    counts: Counts = Counter({(row, detail): n for (row, detail), n in rows})
+    counts[BYTES_WRITTEN, ""] = _field(proc / "io", "write_bytes")
+    if can_trace():
+        threads = {
+            task.name: (task / "comm").read_text().strip()
+            for task in (proc / "task").iterdir()
+        }
+        log = (place.directory / "strace.log").read_text()
+        counts.update(count_calls(log, threads | {str(process.pid): EVENT_LOOP}))
+    return counts
+
+
+def count_calls(log: str, threads: Mapping[str, str]) -> Counts:
+    """Count the system calls in the output of `strace -f` by name, the fsyncs by
+    thread, and the wake-ups. `threads` maps thread ids to names.
+    """
+    counts: Counts = Counter({(WAKE_UPS, ""): len(BLOCKING_POLL.findall(log))})
+    for thread, call in TRACED_CALL.findall(log):
+        counts[SYSTEM_CALLS, call] += 1
+        if call in FLUSHES:
+            counts[FSYNCS, threads.get(thread, "other")] += 1
+    return counts
+
+
+def _field(path: Path, name: str) -> int:
+    fields = dict(line.split(":", 1) for line in path.read_text().splitlines())
+    return int(fields[name])
+
+
+# --- What the protocol requires ---
+
+
+@dataclass(frozen=True, slots=True)
+class Required:
+    """The operations that QBFT requires for one block, summed over all validators."""
+
+    validators: int
+    quorum: int
+    orders: int
+
+    @property
+    def votes(self) -> int:
+        """A quorum of PREPAREs and a quorum of COMMITs."""
+        return 2 * self.quorum
+
+    @property
+    def consensus_messages(self) -> int:
+        """The PROPOSAL goes to all other validators. In both voting phases, each member
+        of a quorum needs the votes of the other members. The remaining validators need
+        a quorum of COMMITs.
+        """
+        remaining = self.validators - self.quorum
+        among_quorum = self.votes * (self.quorum - 1)
+        return self.validators - 1 + among_quorum + self.quorum * remaining
+
+    @property
+    def frames(self) -> int:
+        """The consensus messages, and each order once for every other validator."""
+        return self.consensus_messages + self.orders * (self.validators - 1)
+
+    @property
+    def messages(self) -> int:
+        """The frames, and a request and a response for each order."""
+        return self.frames + 2 * self.orders
+
+    @property
+    def fsyncs(self) -> int:
+        """A validator logs each vote before sending it, and stores the block body
+        before sending a COMMIT. Every node stores the final block.
+        """
+        return self.votes + self.quorum + self.validators
+
+    def rows(self) -> dict[str, int]:
+        """Return the required number for each row of the table."""
+        # The body and the COMMIT are written in one hand-off.
+        hand_offs = self.votes + self.validators
+        block = HEADER_BYTES + self.quorum * SEAL_BYTES + self.orders * ORDER_BYTES
+        votes = self.votes * VOTE_BYTES + self.quorum**2 * SEAL_BYTES
+        return {
+            # A validator waits once per phase, for each write and for each order.
+            WAKE_UPS: (3 + self.orders) * self.validators + hand_offs,
+            SYSTEM_CALLS: 2 * (self.messages + self.fsyncs),
+            FRAMES: self.frames,
+            HAND_OFFS: hand_offs,
+            FSYNCS: self.fsyncs,
+            BYTES_WRITTEN: self.validators * block + votes,
+        }
+
+
+def table(counts: Counts, blocks: int, required: Required) -> str:
+    """Format the counts per block beside the numbers that the protocol requires."""
+    lines = [f"  {'counts per block':<32}{'measured':>10}{'required':>10}"]
+    for row, least in required.rows().items():
+        details = [(d, n / blocks) for (r, d), n in counts.most_common() if r == row]
+        total = f"{sum(n for _, n in details):,.1f}"
+        if not details and row in (WAKE_UPS, SYSTEM_CALLS, FSYNCS):
+            total = "no strace"
+        lines.append(f"    {row:<30}{total:>10}{least:>10,}")
+        lines += [
+            f"      {detail:<28}{n:>10,.1f}"
+            for detail, n in details
+            if detail and n >= MIN_SHOWN
+        ]
+    return "\n".join(lines)
+
+
+if __name__ == "__main__":
+    sys.exit(run_node(Path(sys.argv[1])))
