@@ -121,6 +121,14 @@ SIBLINGS_ALLOWED = {
     "central_baseline": {COMMON, "shop_contract"},
     "bench": {COMMON, "shop_contract"},
 }
+# A workload names and calls contracts as the pytest plugin does, with the same code.
+CONTRACT_TOOLS = {
+    "bench/workload/contracts.py": (
+        "node.devchain.sources.",
+        "node.testing",
+        "node.execution",
+    )
+}
 
 
 class Source:
@@ -215,7 +223,8 @@ def packages_know_only_the_siblings_they_may(source: Source) -> Iterator[str]:
     for module in source.imports:
         sibling = module.split(".")[0]
         known = {source.package, *SIBLINGS_ALLOWED[source.package]}
-        if sibling in PACKAGES and sibling not in known:
+        is_tool = module.startswith(CONTRACT_TOOLS.get(source.name, ()))
+        if sibling in PACKAGES and sibling not in known and not is_tool:
             yield f"{source.package} imports {module}"
 
 

@@ -201,6 +201,15 @@ def _decoder(entries: Abi) -> _Decoder:
     return found
 
 
+def decode_declared(entries: Abi, name: str, log: Log) -> Event | None:
+    """Decode a log as the event `name` of an ABI, or return None if it is another one.
+
+    Raises ValueError if the topics match the event but the data does not.
+    """
+    decoded = (event.decode(log) for event in _decoder(entries).named(name))
+    return next((event for event in decoded if event is not None), None)
+
+
 class Emitters(Protocol):
     """Finds the ABIs with which logs are decoded (see `emitters.LogEmitters`)."""
 

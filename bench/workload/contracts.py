@@ -1,0 +1,321 @@
+"""Finds a workload's contracts, and encodes and decodes their calls and events.
+
+    artifact = find_artifact("Token", folder)
+    token = Contract(address, artifact.abi, artifact.name)
+    call = token.balanceOf(account)
+    balance = call.decode(result)
+
+Nothing here talks to a node. Names, arguments and results follow the pytest plugin,
+whose compiler lookup and ABI code this module uses.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from chandlery.bench.errors import BenchError, reading
+from chandlery.common.documents import did_you_mean, parse_json, read_json
+from chandlery.common.ethereum.keccak import keccak256
+from chandlery.node.devchain.sources.interfaces import (
+    AbiEntry,
+    Interface,
+    printable,
+    shown,
+)
+from chandlery.node.devchain.sources.project import (
+    ContractNotFound,
+    Project,
+    project_root,
+)
+from chandlery.node.devchain.sources.source_map import Compiled, SourcesError
+from chandlery.node.execution import calls as evm
+from chandlery.node.testing import abi as codec
+from chandlery.node.testing.calls import bind
+from chandlery.node.testing.events import decode_declared
+
+Abi = list[Mapping[str, Any]]
+WordEncoder = Callable[[Any], bytes | None]
+"""Encodes an argument as one word, or returns None if the general encoder is needed."""
+NO_CONSTRUCTOR = {"type": "constructor", "inputs": []}
+KEY_LENGTH = 66  # "0x" and 64 hex digits
+CACHED_ADDRESSES_MAX = 100_000
+
+
+@dataclass(frozen=True, slots=True)
+class Artifact:
+    """A compiled contract. `creation` is its creation code in hex."""
+
+    name: str
+    abi: Abi = field(repr=False)
+    creation: str = field(repr=False)
+
+    def deployment(self, *arguments: Any, **named: Any) -> bytes:
+        """Return the data of the transaction that deploys the contract. Raises
+        BenchError if it has no deployable code, and TypeError for wrong arguments.
+        """
+        if not self.creation:
+            raise BenchError(
+                f"{self.name} is an interface or abstract, so it has no code to deploy"
+            )
+        if "__" in self.creation:
+            raise BenchError(
+                f"{self.name} needs linked libraries: deploy it with your build tool, "
+                "and use chain.contract(address, abi)"
+            )
+        constructors = [item for item in self.abi if item.get("type") == "constructor"]
+        overloads = constructors[:1] or [NO_CONSTRUCTOR]
+        _, encoded = _bind(self.name, overloads, arguments, named)
+        return bytes.fromhex(self.creation) + encoded
+
+
+def find_artifact(name: str, folder: Path) -> Artifact:
+    """Return a contract by its name or path, and compile it if necessary. `folder` is
+    searched first, and then the project that contains it. Raises BenchError.
+    """
+    try:
+        found = _find(str(name), folder.absolute())
+    except SourcesError as error:
+        raise BenchError(str(error)) from None
+    return Artifact(found.name, list(found.abi), found.creation)
+
+
+def _find(name: str, folder: Path) -> Compiled:
+    root, path = project_root(folder), name.partition(":")[0]
+    if not (folder / path).is_file() and (root / path).is_file():
+        return Project(root).find(name)
+    try:
+        return Project(folder).find(name)
+    except ContractNotFound:
+        if root == folder:
+            raise
+    return Project(root).find(name)
+
+
+def read_abi(abi: Sequence[Any] | str | Path, folder: Path) -> Abi:
+    """Return an ABI that is given as a list, as JSON text, as a JSON file or by a
+    contract's name. Raises BenchError.
+    """
+    document: Any = abi
+    if isinstance(abi, str) and abi.lstrip().startswith(("[", "{")):
+        with reading():
+            document = parse_json(abi, "the ABI")
+    elif isinstance(abi, str | Path):
+        document, file = None, folder / abi
+        if file.suffix in (".json", ".abi") and file.is_file():
+            with reading():
+                document = read_json(file)
+        if not isinstance(document, list) and "abi" not in (document or ()):
+            return find_artifact(str(abi), folder).abi
+    entries = document.get("abi") if isinstance(document, Mapping) else document
+    problem = "an ABI is a list of JSON objects, as solc and Vyper write it"
+    if not isinstance(entries, list | tuple):
+        raise BenchError(problem)
+    try:
+        Interface(entries)
+    except (AttributeError, LookupError, TypeError):
+        raise BenchError(problem) from None
+    return list(entries)
+
+
+@dataclass(slots=True)
+class ContractCall:
+    """A call of the function `name`, ready to be sent. `abi` is the contract's ABI."""
+
+    to: bytes
+    data: bytes
+    name: str
+    abi: Abi = field(repr=False)
+    entry: AbiEntry = field(repr=False)
+
+    def decode(self, result: bytes) -> Any:
+        """Return the function's result: None, one value, or a tuple with named fields.
+        Raises ValueError if the data does not fit the ABI.
+        """
+        outputs = self.entry.outputs
+        if len(outputs) == 1 and outputs[0].kind == "uint256" and len(result) == 32:
+            return int.from_bytes(result)
+        try:
+            values = codec.decode(outputs, result)
+        except ValueError as error:
+            cause = error if result else f"is the contract at 0x{self.to.hex()}?"
+            raise ValueError(
+                f"{self.name} returned {len(result)} bytes that do not fit its ABI: "
+                f"{cause}"
+            ) from None
+        return values if len(values) > 1 else next(iter(values), None)
+
+
+class Contract:
+    """A deployed contract. `contract.transfer(to, 1)` returns a ContractCall, and
+    `contract["transfer(address,uint256)"]` selects one overload.
+
+    The only public attribute is `address`, which leaves other names to functions.
+    """
+
+    def __init__(self, address: Any, abi: Sequence[Any], name: str = "") -> None:
+        self.address = str(codec.address_of(address))
+        self._abi: Abi = list(abi)
+        self._name = name or "the contract"
+        self._functions: dict[str, _Function] = {}
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Contract, (self.address, self._abi, self._name)
+
+    def __repr__(self) -> str:
+        return f"<{self._name} at {self.address}>"
+
+    def __getattr__(self, name: str) -> Callable[..., ContractCall]:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return self[name]
+
+    def __getitem__(self, name: str) -> Callable[..., ContractCall]:
+        if (function := self._functions.get(name)) is None:
+            overloads = _declared(self, "function", name, AttributeError)
+            function = self._functions[name] = _Function(self, overloads)
+        return function
+
+
+def _declared(contract: Contract, kind: str, name: str, error: type[Exception]) -> Abi:
+    """Return the ABI entries that have this name or signature, or raise `error`."""
+    items = [item for item in contract._abi if item.get("type", "function") == kind]
+    found = [at for at in items if name in (at.get("name"), AbiEntry.of(at).signature)]
+    if not found:
+        names = {str(item.get("name")) for item in items}
+        hint = did_you_mean(name, names) if names else f"its ABI declares no {kind}s"
+        raise error(f"{contract._name} has no {kind} {name}; {hint}")
+    return found
+
+
+class _Function:
+    """A contract function with its overloads."""
+
+    def __init__(self, contract: Contract, overloads: Abi) -> None:
+        self._to = bytes.fromhex(contract.address[2:])
+        self._abi = contract._abi
+        self._overloads = overloads
+        self._entry = AbiEntry.of(overloads[0])
+        self._selector = _digest(self._entry)[:4]
+        # The general encoder takes longer than signing, so common types bypass it.
+        encoders = [_word_encoder(value.kind) for value in self._entry.inputs]
+        is_simple = len(overloads) == 1 and all(encoders)
+        self._encoders = [*filter(None, encoders)] if is_simple else None
+
+    def __call__(self, *arguments: Any, **named: Any) -> ContractCall:
+        entry, encoders = self._entry, self._encoders
+        if encoders is not None and len(arguments) == len(encoders) and not named:
+            words = [encode(at) for encode, at in zip(encoders, arguments, strict=True)]
+            if None not in words:
+                data = self._selector + b"".join(filter(None, words))
+                return ContractCall(self._to, data, entry.name, self._abi, entry)
+        entry, encoded = _bind(entry.name, self._overloads, arguments, named)
+        data = _digest(entry)[:4] + encoded
+        return ContractCall(self._to, data, entry.name, self._abi, entry)
+
+
+def _digest(entry: AbiEntry) -> bytes:
+    return keccak256(entry.signature.encode())
+
+
+def _bind(
+    title: str,
+    overloads: Sequence[Mapping[str, Any]],
+    arguments: Sequence[Any],
+    named: Mapping[str, Any],
+) -> tuple[AbiEntry, bytes]:
+    """Return the overload that fits the arguments, and the encoded arguments."""
+    arguments, named = list(arguments), dict(named)
+    kinds: dict[int | str, set[str]] = {}
+    for item in overloads:
+        for position, value in enumerate(AbiEntry.of(item).inputs):
+            kinds.setdefault(position, set()).add(value.kind)
+            kinds.setdefault(value.name, set()).add(value.kind)
+    # An idempotency key is hex text, and also fits a parameter of type uint256.
+    given: list[tuple[Any, Any]] = [(arguments, at) for at in range(len(arguments))]
+    for values, at in [*given, *((named, name) for name in named)]:
+        if kinds.get(at) == {"uint256"} and (key := _key_word(values[at])):
+            values[at] = int.from_bytes(key)
+    bound = bind(title, overloads, arguments, named)
+    if option := next(iter(bound.options), None):
+        raise TypeError(
+            f"{title} has no parameter {option}; value= and gas= belong to transact(), "
+            "and the sender is the user or chain whose transact() you call"
+        )
+    return AbiEntry.of(bound.item), bound.arguments
+
+
+def _word_encoder(kind: str) -> WordEncoder | None:
+    if kind == "address":
+        return _address_word
+    if kind == "bytes32":
+        return _key_word
+    if not (kind.startswith("uint") and kind[4:].isdecimal()):
+        return None
+    end = 1 << int(kind[4:])
+
+    def encode(value: Any) -> bytes | None:
+        if type(value) is int and 0 <= value < end:
+            return value.to_bytes(32)
+        return _key_word(value) if kind == "uint256" and type(value) is str else None
+
+    return encode
+
+
+def _key_word(value: Any) -> bytes | None:
+    if type(value) is str and len(value) == KEY_LENGTH and codec.HEX.fullmatch(value):
+        return bytes.fromhex(value[2:])
+    return None
+
+
+_address_words: dict[str, bytes] = {}
+
+
+def _address_word(value: Any) -> bytes | None:
+    if type(value) is not str:
+        return None
+    if (word := _address_words.get(value)) is None:
+        try:
+            word = codec.encode(_ADDRESS, [value])
+        except codec.ArgumentError:
+            return None
+        if len(_address_words) < CACHED_ADDRESSES_MAX:
+            _address_words[value] = word
+    return word
+
+
+_ADDRESS = AbiEntry.of({"inputs": [{"type": "address"}]}).inputs
+
+
+def _event(contract: Contract, name: str) -> Mapping[str, Any]:
+    first, *others = _declared(contract, "event", name, ValueError)
+    signatures = sorted({AbiEntry.of(item).signature for item in (first, *others)})
+    if len(signatures) > 1:
+        raise ValueError(f"{name} is overloaded: name {' or '.join(signatures)}")
+    if first.get("anonymous"):
+        raise ValueError(f"the event {name} is anonymous, so it cannot be searched for")
+    return first
+
+
+def event_topic(contract: Contract, name: str) -> str:
+    """Return the first log topic of an event, in hex. Raises ValueError."""
+    return "0x" + _digest(AbiEntry.of(_event(contract, name))).hex()
+
+
+def decode_event(
+    contract: Contract, name: str, log: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the fields of an event from its JSON-RPC log. Raises ValueError."""
+    event = decode_declared(contract._abi, name, log)
+    if event is None:
+        raise ValueError(f"a log does not fit the event {name} of {contract._name}")
+    return dict(vars(event))
+
+
+def revert_reason(data: bytes, abi: Sequence[Any]) -> str:
+    """Return the message, panic or custom error in revert data, or else ""."""
+    if reason := evm.revert_reason(data):
+        return printable(reason)
+    if not data or data.startswith(evm.ERROR):
+        return ""
+    return Interface(abi).error(data) or f"unknown error {shown(data)}"
