@@ -103,7 +103,16 @@ def socket_of(dsn: str) -> str | None:
 
 EDGE_HEALTH = "/edge-health"
 PROBE_TIMEOUT_S = 1.0
+SERVICE_PROBE_TIMEOUT_S = 2.0  # The load balancer waits equally long.
 HEAD_LIMIT = 4096
+
+
+async def is_service_healthy(host: str, port: int, path: str) -> bool:
+    """Return True if a GET request gets a status below 500. A user's service therefore
+    passes without implementing the route.
+    """
+    status = await http_status(host, port, path, SERVICE_PROBE_TIMEOUT_S)
+    return status is not None and status < 500
 
 
 async def http_status(

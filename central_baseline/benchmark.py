@@ -176,6 +176,7 @@ class RungClient:
             raise CentralError(
                 f"nothing is running in {folder}: start it with 'chandlery central up'"
             )
+        layout.check_is_shop()
         self._admin = json.loads(layout.admin.read_text())
         known = json.loads(layout.descriptor.read_text())
         self._control = Path(known["control"])

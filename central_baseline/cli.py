@@ -5,6 +5,7 @@ Importing this module is cheap: each command loads its dependencies when it runs
 
 import argparse
 import json
+import os
 import sys
 import tempfile
 from dataclasses import replace
@@ -13,6 +14,7 @@ from shlex import quote
 from typing import TypeAlias
 
 UP_TIMEOUT_S = 90.0
+SERVICE_UP_TIMEOUT_S = 600.0  # Up to eight copies start one at a time.
 Verbs: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 
@@ -83,6 +85,7 @@ def _configure_up(verbs: Verbs) -> None:
         "superuser's URL (for database, vertical and horizontal)",
     )
     _add_database_name(up)
+    _add_service(up)
     up.add_argument(
         "--detection-s",
         type=float,
@@ -96,6 +99,30 @@ def _configure_up(verbs: Verbs) -> None:
         help="run in the foreground instead of as a daemon; Ctrl-C stops everything",
     )
     up.set_defaults(run=run_up)
+
+
+def _add_service(up: argparse.ArgumentParser) -> None:
+    up.add_argument(
+        "--service",
+        metavar="COMMAND",
+        help="run this command on each app server instead of the shop (not for cached "
+        "and cdn); it must serve HTTP on $HOST:$PORT, and gets an empty database in "
+        "$DATABASE_URL and the PG variables, and its number of cores in "
+        "$CHANDLERY_WORKERS; {host}, {port} and {database_url} in the command are "
+        "replaced, and a leading `python` is chandlery's Python",
+    )
+    up.add_argument(
+        "--service-health",
+        metavar="PATH",
+        help="the path for the health checks of --service; any status below 500 "
+        "passes, even 404 (default: /health)",
+    )
+    up.add_argument(
+        "--service-dir",
+        metavar="DIR",
+        type=os.path.abspath,
+        help="the working directory of --service (default: the current directory)",
+    )
 
 
 def _add_addresses(up: argparse.ArgumentParser) -> None:
@@ -365,19 +392,24 @@ def run_up(arguments: argparse.Namespace) -> int:
         balancers=arguments.balancers,
         host=getattr(arguments, "host", Settings.host),
         cores=getattr(arguments, "cores", None),
+        service=getattr(arguments, "service", None),
+        service_dir=getattr(arguments, "service_dir", None),
+        service_health=getattr(arguments, "service_health", None),
     )
     settings.check()
     detection_for(rung_named(settings.rung), settings.detection_s)
     if arguments.foreground:
         return daemon.up_in_foreground(settings, arguments.json)
-    result = daemon.up(settings, UP_TIMEOUT_S)
+    timeout_s = UP_TIMEOUT_S if settings.service is None else SERVICE_UP_TIMEOUT_S
+    result = daemon.up(settings, timeout_s)
     if arguments.json:
         print(json.dumps(result))
     else:
         from chandlery.central_baseline.operations import owners_link
 
         print(f"{arguments.rung} is up at {', '.join(result['urls'])}")
-        print(f"  owner  {owners_link(settings.folder, result['urls'][0])}")
+        if settings.service is None:
+            print(f"  owner  {owners_link(settings.folder, result['urls'][0])}")
         print(f"  folder {result['folder']}")
         print(f"  stop   chandlery central down {arguments.rung}{_where(arguments)}")
     return 0

@@ -7,7 +7,9 @@ that existing orders cannot be mistaken for those of a new shop.
 
 import fcntl
 import os
+import re
 import secrets
+import shlex
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO, Any
@@ -32,6 +34,7 @@ MAX_CORES = 256
 # appends a suffix to the path to form a temporary name.
 MAX_SOCKET_PATH = 96
 FORMAT = 1
+SHELL_OPERATORS = ("&&", "||", "|", ";", "&", ">", ">>", "<", "2>&1")
 
 
 @dataclass(frozen=True)
@@ -58,6 +61,11 @@ class Settings:
     balancers: int | None = None
     host: str = LOOPBACK  # The public port and the admin ports listen on this address.
     cores: float | None = None  # The CPU allowance to which each server is sized.
+    # A command that the app servers run instead of the shop, its working directory, and
+    # the path of its health check.
+    service: str | None = field(default=None, repr=False)
+    service_dir: str | None = None
+    service_health: str | None = None
 
     @property
     def names(self) -> ShopNames:
@@ -101,6 +109,28 @@ class Settings:
         if self.database_dsn is not None:
             check_dsn(self.database_dsn)
         shop_names(self.database_name, self.database_dsn)
+        self._check_service()
+
+    def _check_service(self) -> None:
+        if self.service is None:
+            if self.service_dir is not None or self.service_health is not None:
+                raise UsageError("--service-dir and --service-health need --service")
+            return
+        service_words(self.service)
+        if not re.fullmatch(r"/[\w.~/?=&%:-]*", self.service_health or "/", re.ASCII):
+            raise UsageError("the service's health check must be a path like /health")
+        if rung_named(self.rung).cached:
+            raise UsageError(
+                f"--service: {self.rung} adds caches that only the shop uses; choose "
+                "replicated or redundant"
+            )
+        if self.database_dsn is not None:
+            raise UsageError(
+                "--service gets a database of the topology, so it cannot be combined "
+                "with --database-dsn"
+            )
+        if self.service_dir is not None and not os.path.isdir(self.service_dir):
+            raise UsageError(f"--service-dir: {self.service_dir} is not a directory")
 
     def save(self, path: Path) -> None:
         document = {**asdict(self), "folder": str(self.folder)}
@@ -112,6 +142,24 @@ class Settings:
     def load(cls, path: Path) -> "Settings":
         fields = read_document(path)
         return cls(**{**fields, "folder": Path(fields["folder"])})
+
+
+def service_words(command: str) -> list[str]:
+    """Split a service's command into words. Errors do not quote the command, because it
+    may contain a secret.
+    """
+    try:
+        words = shlex.split(command)
+    except ValueError as error:
+        raise UsageError(f"the service's command cannot be parsed: {error}") from None
+    if not words:
+        raise UsageError("--service needs a command, such as 'node server.js'")
+    if operator := next((word for word in words if word in SHELL_OPERATORS), None):
+        raise UsageError(
+            f"the service's command has '{operator}', but runs without a shell; write "
+            "it as sh -c '...'"
+        )
+    return words
 
 
 def read_document(path: Path) -> dict[str, Any]:
@@ -198,6 +246,14 @@ class Layout:
         if not isinstance(named, str) or named not in RUNGS:
             raise StorageError(f"{self._rung} is damaged: it names no topology")
         return named
+
+    def check_is_shop(self) -> None:
+        """Raise UsageError if the topology runs a user's service."""
+        if (read_if_there(self.admin) or {}).get("service"):
+            raise UsageError(
+                f"the topology in {self.folder} runs a service, and this command needs "
+                "the shop"
+            )
 
     def claim(self, rung: str) -> None:
         """Record that this data directory belongs to the deployment topology named in

@@ -389,6 +389,7 @@ def _ask_shop(folder: Path, path: str, body: Mapping[str, Any]) -> dict[str, Any
         raise CentralError(
             f"nothing is running in {folder}: start it with 'chandlery central up'"
         )
+    layout.check_is_shop()
     request = urllib.request.Request(
         f"{known['urls'][0]}{path}",
         json.dumps(body).encode(),
@@ -464,6 +465,7 @@ def _check(layout: Layout) -> None:
             f"nothing is running in {layout.folder}: start it with 'chandlery central "
             "up'"
         )
+    layout.check_is_shop()
     if (read_if_there(layout.settings) or {}).get("database_dsn"):
         raise UsageError(
             f"the topology in {layout.folder} uses an existing PostgreSQL server, so "

@@ -14,6 +14,8 @@ from chandlery.common.documents import did_you_mean
 
 MAX_BALANCERS = 2
 MIN_POOL_SIZE = 4
+SERVICE_CONNECTIONS = 100
+"""Database connections for each copy of a user's service, as PostgreSQL's default."""
 
 
 @dataclass(frozen=True)
@@ -81,6 +83,8 @@ class Rung:
     web_regions: tuple[str, ...] = ()
     # Number of threads of each HAProxy process, or 0 for one per core.
     proxy_threads: int = 0
+    # True if the app servers run a user's service instead of the shop.
+    runs_service: bool = False
 
     @property
     def dns_regions(self) -> tuple[str, ...]:
@@ -130,6 +134,15 @@ class Rung:
         connections = max(least, _for_workers(workers))
         database = replace(self.database, max_connections=connections)
         return replace(self, web=web, database=database, pinned=False)
+
+    def for_service(self, copies: int) -> "Rung":
+        """Return this topology for up to `copies` copies of a user's service, whose
+        connection pools have unknown sizes.
+        """
+        wanted = _for_workers(0) + copies * SERVICE_CONNECTIONS
+        connections = max(wanted, self.database.max_connections)
+        database = replace(self.database, max_connections=connections)
+        return replace(self, database=database, runs_service=True)
 
     def with_balancers(self, count: int | None) -> "Rung":
         """Return a copy with `count` load balancers, or this topology if `count` is

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.metadata import version
+from pathlib import Path
 
 from chandlery.central_baseline.composition.addressing import Addressing, url_of
 from chandlery.central_baseline.composition.databases import (
@@ -18,6 +19,7 @@ from chandlery.central_baseline.composition.databases import (
     one_database,
 )
 from chandlery.central_baseline.composition.detection import detection_for
+from chandlery.central_baseline.composition.service import HEALTH_PATH, ServiceTier
 from chandlery.central_baseline.composition.web_tier import (
     Autoscaler,
     BalancedTier,
@@ -29,7 +31,7 @@ from chandlery.central_baseline.composition.web_tier import (
     edge_part,
     regional_dns,
 )
-from chandlery.central_baseline.config import Layout, Secrets, Settings
+from chandlery.central_baseline.config import Layout, Secrets, Settings, service_words
 from chandlery.central_baseline.db.database import STATEMENT_FAILURES
 from chandlery.central_baseline.errors import StartError
 from chandlery.central_baseline.rungs import Rung, check_has_one_database, rung_named
@@ -71,19 +73,21 @@ def compose(settings: Settings, layout: Layout) -> Plan:
     web_cores = _core(0) if rung.pinned else None
     cache = _cache(layout, where) if rung.cached else None
     cache_address = cache.client_address if cache is not None else None
-    tier = WebTier(rung, layout, secrets, database, web_cores, cache_address, detection)
+    parts = rung, layout, secrets, database, web_cores, cache_address, detection
+    tier = WebTier(*parts)
+    if settings.service is not None:
+        tier = ServiceTier(
+            *parts,
+            words=service_words(settings.service),
+            folder=Path(settings.service_dir or "").absolute(),
+            service_health=settings.service_health or HEALTH_PATH,
+        )
     tier.origins, tier.where = _origins(rung, entrances, port), where
     shape = _shape(settings, rung, tier, entrances)
     if cache is not None:
         shape.start_groups.append([[Component("cache", "cache", [cache])]])
     endpoints = [Endpoint(url_of(*at), name) for name, at in entrances.items()]
-    edges = EdgePart()
-    if rung.regions:
-        edges = edge_part(layout, rung.regions, port, detection)
-        shape.start_groups.append([edges.edges, edges.name_servers])
-    elif rung.web_regions:
-        edges = regional_dns(layout, rung, port, detection)
-        shape.start_groups.append([edges.name_servers])
+    edges = _add_edges(shape, tier, port)
     plan = Plan(
         rung=rung.name,
         start_groups=[
@@ -99,6 +103,7 @@ def compose(settings: Settings, layout: Layout) -> Plan:
         admin={
             "token": secrets.admin_token,
             "urls": tier.admin_urls,
+            **({"service": True} if rung.runs_service else {}),
             "dsn": database.audit_dsn,
             **({"agents": database.agents} if database.agents else {}),
             **({"dns": edges.addresses} if edges.addresses else {}),
@@ -110,6 +115,18 @@ def compose(settings: Settings, layout: Layout) -> Plan:
         plan.is_serving = tier.is_serving
     plan.before = partial(_install, plan, settings, secrets)
     return plan
+
+
+def _add_edges(shape: "_Shape", tier: WebTier, port: int) -> EdgePart:
+    """Add the topology's edge caches and name servers, if any, to the start order."""
+    rung, edges = tier.rung, EdgePart()
+    if rung.regions:
+        edges = edge_part(tier.layout, rung.regions, port, tier.detection)
+        shape.start_groups.append([edges.edges, edges.name_servers])
+    elif rung.web_regions:
+        edges = regional_dns(tier.layout, rung, port, tier.detection)
+        shape.start_groups.append([edges.name_servers])
+    return edges
 
 
 def _sized(rung: Rung, settings: Settings, where: Addressing) -> Rung:
@@ -130,6 +147,8 @@ def _sized(rung: Rung, settings: Settings, where: Addressing) -> Rung:
     else:
         host = where.private("server" if rung.together else "app1")
         largest = largest.with_cores(where.spread.cores[host])
+    if settings.service is not None:
+        largest = largest.for_service(most)
     return replace(largest, servers=rung.servers)
 
 
@@ -174,7 +193,7 @@ def _shape(
     _, port = next(iter(entrances.values()))
     if rung.together:
         servers = [*database.servers, *tier.servers("server", port)]
-        return _Shape([[[Component("server", "server", servers)]]], [], {})
+        return _Shape([[[tier.assemble("server", "server", servers)]]], [], {})
     if not rung.balanced:
         app = tier.component("app1", port)
         links = _database_links([app], database)
@@ -187,7 +206,10 @@ def _shape(
         for name, at in balanced.members.items()
     ]
     return _Shape(
-        [[database.components], [balanced.apps, balanced.balancers]],
+        [
+            [database.components],
+            [*tier.start_stages(balanced.apps), balanced.balancers],
+        ],
         links + _database_links(balanced.apps, database),
         {"web": balanced.scaler},
         _background_tasks(settings, count, balanced, tier.layout),

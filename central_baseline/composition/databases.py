@@ -12,6 +12,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import asyncpg
 
@@ -26,7 +27,6 @@ from chandlery.central_baseline.db.installation import (
     inspect_server,
     install,
 )
-from chandlery.central_baseline.db.migrations import migrate
 from chandlery.central_baseline.dsn import DEFAULT_NAMES, Dsn, InvalidDsn, ShopNames
 from chandlery.central_baseline.errors import StartError, UsageError
 from chandlery.central_baseline.rungs import Rung
@@ -40,10 +40,11 @@ from chandlery.central_baseline.servers.patroni import (
 )
 from chandlery.central_baseline.servers.postgres import (
     DATABASE,
+    SERVICE,
     SUPERUSER,
     PostgresPlace,
     PostgresServer,
-    create_database,
+    set_up_database,
 )
 from chandlery.common.ports import LOOPBACK, free_ports
 from chandlery.common.processes.component import Component, ServerProcess
@@ -96,6 +97,18 @@ class DatabasePart:
     agents: dict[str, str] = field(default_factory=dict)
 
 
+def _database_name(rung: Rung) -> str:
+    """Return the name of the database, which is also the app servers' role."""
+    return SERVICE if rung.runs_service else DATABASE
+
+
+def _auditor(rung: Rung, secrets: Secrets) -> tuple[str, str]:
+    """Return the role and password that can read the application's tables."""
+    if rung.runs_service:
+        return SERVICE, secrets.shop
+    return "auditor", secrets.auditor
+
+
 def one_database(
     rung: Rung,
     layout: Layout,
@@ -113,14 +126,15 @@ def one_database(
         where.ports(name, 3)[2],
         clients=where.database_clients,
     )
-    server = PostgresServer(place, secrets, rung.database, cores)
-    access = Access(place.dsn("shop", secrets.shop))
+    database, auditor = _database_name(rung), _auditor(rung, secrets)
+    server = PostgresServer(place, secrets, rung.database, cores, database)
+    access = Access(place.dsn(database, secrets.shop, database))
     component = Component("database", "database", [server])
     return DatabasePart(
         servers=[server],
         components=[component],
         addresses={"database": f"{place.host}:{place.port}"},
-        audit_dsn=place.dsn("auditor", secrets.auditor),
+        audit_dsn=place.dsn(*auditor, database),
         durability=ONE_COPY,
         access=lambda app: access,
     )
@@ -149,7 +163,8 @@ def elected_cluster(
         web_regions=len(rung.web_regions),
     )
     # If the nodes have several hosts, only the first node's host runs the setup.
-    setup = ClusterSetup(cluster, is_done=not where.is_here(nodes[0].name))
+    database = _database_name(rung)
+    setup = ClusterSetup(cluster, not where.is_here(nodes[0].name), database)
 
     def access(app: str) -> Access:
         port, health_port = free_ports(2)
@@ -161,7 +176,7 @@ def elected_cluster(
             detection.proxy,
             rung.proxy_threads,
         )
-        dsn = f"postgresql://shop:{secrets.shop}@{LOOPBACK}:{port}/{DATABASE}"
+        dsn = f"postgresql://{database}:{secrets.shop}@{LOOPBACK}:{port}/{database}"
         return Access(dsn, [proxy])
 
     return DatabasePart(
@@ -173,7 +188,7 @@ def elected_cluster(
             for node in nodes
         ],
         addresses={node.name: node.postgres for node in nodes},
-        audit_dsn=_dsn(nodes, "auditor", secrets.auditor)
+        audit_dsn=_dsn(nodes, *_auditor(rung, secrets), database)
         + "?target_session_attrs=read-write",
         durability=TWO_COPIES.format(n=replicas),
         access=access,
@@ -190,7 +205,10 @@ class ClusterSetup:
     the cluster's first start.
     """
 
-    def __init__(self, cluster: Cluster, is_done: bool = False) -> None:
+    def __init__(
+        self, cluster: Cluster, is_done: bool = False, database: str = DATABASE
+    ) -> None:
+        self._database = database
         self._cluster = cluster
         self._busy = asyncio.Lock()
         self._done = is_done
@@ -215,9 +233,8 @@ class ClusterSetup:
         node, secrets = await find_primary(self._cluster.nodes), self._cluster.secrets
         if node is None:
             raise ConnectionRefusedError("no node says that it is the primary")
-        password = secrets.superuser
-        await create_database(_dsn([node], SUPERUSER, password, "postgres"), secrets)
-        await migrate(_dsn([node], SUPERUSER, password))
+        superuser_dsn = partial(_dsn, [node], SUPERUSER, secrets.superuser)
+        await set_up_database(superuser_dsn, secrets, self._database)
         await update_settings(node, self._cluster)
         self._done = True
 

@@ -224,6 +224,8 @@ class WebTier:
     # The shop's public base URLs. Empty if the shop has only one.
     origins: tuple[str, ...] = ()
     where: Addressing = ON_LOOPBACK
+    # The path of the health check, if the app servers run a user's service.
+    service_health: str | None = None
 
     def servers(self, name: str, port: int) -> list[ServerProcess]:
         """Return the processes that make up one app server.
@@ -289,7 +291,15 @@ class WebTier:
         """Build one app server as a `Component`, a group of processes that start, stop
         and fail together.
         """
-        return Component(name, "web", self.servers(name, port))
+        return self.assemble(name, "web", self.servers(name, port))
+
+    def assemble(self, name: str, role: str, servers: list[ServerProcess]) -> Component:
+        """Return a component that includes an app server's processes."""
+        return Component(name, role, servers)
+
+    def start_stages(self, apps: list[Component]) -> list[list[Component]]:
+        """Group the app servers into stages that start one after another."""
+        return [apps]
 
 
 APP = re.compile(r"app(\d+)")
@@ -548,6 +558,7 @@ def balanced_tier(
             tier.detection.balancer,
             partial(tier.rung.is_remote, balancer=name),
             tier.rung.proxy_threads,
+            tier.service_health,
         )
         haproxies[name] = BalancerServer(place, members)
     runtime = Balancers([haproxy.runtime for haproxy in haproxies.values()])

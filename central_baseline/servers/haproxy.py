@@ -7,6 +7,9 @@ purchase, which may already have been executed. An app server that returns 404 o
 through HAProxy's admin socket, because reloading the configuration would drop
 connections.
 
+In front of a user's service, the load balancer resends no request that may have
+arrived, and accepts any status below 500 as healthy.
+
 The load balancer also sheds load. Requests beyond an app server's concurrency limit
 wait in a bounded queue, in which writes have priority. When the queue fills, requests
 are rejected with `Retry-After`, starting with reads.
@@ -148,6 +151,8 @@ class BalancerPlace:
     # HAProxy uses such backup servers only when no server in its own region is healthy.
     is_backup: Callable[[str], bool] = _never
     threads: int = 0  # With 0, HAProxy runs one thread per core.
+    # The path of the health check, if the app servers run a user's service.
+    service_health: str | None = None
 
     @property
     def socket(self) -> Path:
@@ -187,7 +192,11 @@ class BalancerServer(InstalledServer):
 
     async def is_ready(self) -> bool:
         """Return True once an app server responds through the balancer."""
-        return await http_status(self._place.host, self._place.port, "/health") == 200
+        host, port = self._place.host, self._place.port
+        if self._place.service_health is not None:
+            # Do not wait for a service, which may still be starting on another host.
+            return await http_status(host, port, EDGE_HEALTH) is not None
+        return await http_status(host, port, "/health") == 200
 
 
 def _file_limit(connections: int) -> str:
@@ -204,10 +213,38 @@ def _thread_limit(threads: int) -> str:
     return f"    nbthread {min(threads, MAX_THREADS)}\n" if threads else ""
 
 
+SHOP_RULES = """\
+    # Reuse connections, so that a reconnecting client costs the app server nothing.
+    http-reuse always
+    retries 3
+    retry-on conn-failure empty-response response-timeout
+    # Never resend a write, because it may have succeeded without a response.
+    http-request disable-l7-retry if ! METH_GET ! METH_HEAD
+    option httpchk
+    http-check send meth GET uri /health
+    http-check disable-on-404
+    http-check expect status 200
+"""
+SERVICE_RULES = """\
+    # The service may close idle connections, and any of its routes may be a write.
+    http-reuse safe
+    retries 3
+    retry-on conn-failure
+    option httpchk
+    http-check send meth GET uri {path} hdr Host localhost
+    http-check expect ! rstatus ^5
+"""
+
+
+def _application_rules(place: BalancerPlace) -> str:
+    if place.service_health is None:
+        return "    acl is_read path /api/quote\n" + _shedding_rules() + SHOP_RULES
+    return _shedding_rules() + SERVICE_RULES.format(path=place.service_health)
+
+
 def _shedding_rules() -> str:
     return f"""\
     acl is_read method GET HEAD OPTIONS
-    acl is_read path /api/quote
     http-request return {OVERLOADED} if is_read {{ queue ge {MAX_QUEUED_READS} }}
     http-request return {OVERLOADED} if {{ queue ge {MAX_QUEUED} }}
     http-request set-priority-class int(1) if is_read
@@ -257,17 +294,7 @@ frontend public
 backend {BACKEND}
     balance leastconn
     option allbackups
-{_shedding_rules()}\
-    # Reuse connections, so that a reconnecting client costs the app server nothing.
-    http-reuse always
-    retries 3
-    retry-on conn-failure empty-response response-timeout
-    # Never resend a write, because it may have succeeded without a response.
-    http-request disable-l7-retry if ! METH_GET ! METH_HEAD
-    option httpchk
-    http-check send meth GET uri /health
-    http-check disable-on-404
-    http-check expect status 200
+{_application_rules(place)}\
     default-server {server_options(place.checks)}{options}
 {servers}"""
 
@@ -416,6 +443,15 @@ class DatabaseProxy(InstalledServer):
         """Return True if the proxy is running, even if there is no primary."""
         return await http_status(LOOPBACK, self._ports[1], "/health") == 200
 
+    async def until_primary_is_found(self) -> None:
+        """Wait until the proxy forwards to exactly one node. HAProxy assumes that all
+        nodes are up until it has checked them.
+        """
+        while True:
+            if await http_status(LOOPBACK, self._ports[1], "/primary") == 200:
+                return
+            await asyncio.sleep(POLL_S)
+
 
 def proxy_config(
     ports: tuple[int, int],
@@ -452,6 +488,7 @@ global
 frontend health
     mode http
     bind {health_host}:{health_port}
+    http-request return status 503 if {{ path /primary }} !{{ nbsrv(primary) eq 1 }}
     http-request return status 200
 
 listen primary

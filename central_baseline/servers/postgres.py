@@ -6,6 +6,7 @@ contain it. All logins need a password (SCRAM), also on loopback.
 """
 
 import signal
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -26,6 +27,7 @@ from chandlery.common.processes.component import RunJob
 
 SUPERUSER = "chandlery"
 DATABASE = "shop"
+SERVICE = "service"  # The database and the role of a user's service have this name.
 ROLES = ("shop", "auditor")
 PROBE_TIMEOUT_S = 2.0
 # How PostgreSQL flushes a whole data directory after initdb, a base backup or a crash.
@@ -68,7 +70,9 @@ class PostgresServer(InstalledServer):
         passwords: Passwords,
         size: DatabaseSize,
         cores: frozenset[int] | None = None,
+        database: str = DATABASE,
     ) -> None:
+        self._database = database
         self._data = place.folder / "data"
         address = f"{place.host}:{place.port}"
         super().__init__(place.folder, place.log, address, [self._data])
@@ -107,8 +111,7 @@ class PostgresServer(InstalledServer):
 
     async def after_ready(self) -> None:
         """Create or update roles, database and schema."""
-        await create_database(self._dsn_of_superuser("postgres"), self._passwords)
-        await migrate(self._dsn_of_superuser(DATABASE))
+        await set_up_database(self._dsn_of_superuser, self._passwords, self._database)
 
     def _dsn_of_superuser(self, database: str) -> str:
         return self._place.dsn(SUPERUSER, self._passwords.superuser, database)
@@ -191,6 +194,20 @@ def common_settings(size: DatabaseSize) -> dict[str, str]:
     }
 
 
+async def set_up_database(
+    superuser_dsn: Callable[[str], str], passwords: Passwords, database: str
+) -> None:
+    """Create the shop's database and schema, or the empty database of a user's service.
+    `superuser_dsn` returns the superuser's URL for a database name.
+    """
+    if database == SERVICE:
+        roles = {SERVICE: passwords.shop}
+        await _create(superuser_dsn("postgres"), roles, SERVICE, owner=SERVICE)
+    else:
+        await create_database(superuser_dsn("postgres"), passwords)
+        await migrate(superuser_dsn(DATABASE))
+
+
 async def create_database(dsn: str, passwords: Passwords) -> None:
     """Create the shop's database and roles on a PostgreSQL server that chandlery
     started.
@@ -198,19 +215,25 @@ async def create_database(dsn: str, passwords: Passwords) -> None:
     If the roles already exist, their passwords are reset. For a server that the user
     provides, use the module `db.installation` instead.
     """
+    await _create(dsn, {role: passwords.of(role) for role in ROLES}, DATABASE)
+
+
+async def _create(
+    dsn: str, passwords: Mapping[str, str], database: str, owner: str = "DEFAULT"
+) -> None:
     connection = await asyncpg.connect(dsn)
     try:
-        for role in ROLES:
+        for role, password in passwords.items():
             known = await connection.fetchval(
                 "SELECT 1 FROM pg_roles WHERE rolname = $1", role
             )
             verb = "ALTER" if known else "CREATE"
-            verifier = scram_verifier(passwords.of(role))
+            verifier = scram_verifier(password)
             await connection.execute(f"{verb} ROLE {role} LOGIN PASSWORD '{verifier}'")
         exists = await connection.fetchval(
-            "SELECT 1 FROM pg_database WHERE datname = $1", DATABASE
+            "SELECT 1 FROM pg_database WHERE datname = $1", database
         )
         if not exists:
-            await connection.execute(f"CREATE DATABASE {DATABASE}")
+            await connection.execute(f"CREATE DATABASE {database} OWNER {owner}")
     finally:
         await connection.close()

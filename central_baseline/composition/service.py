@@ -1,0 +1,240 @@
+"""Runs a user's HTTP service as a topology's web tier, in place of the shop.
+
+    chandlery central up redundant --service 'node server.js'
+
+Each app server runs the command once, without a shell. The service must listen on
+`$HOST:$PORT`, and gets an empty database that its role owns. `$DATABASE_URL` has one
+host and no parameters, so that every driver can parse it. With a replicated database,
+that host is the app server's proxy, which follows the primary.
+
+The copies start one at a time, because concurrent `CREATE TABLE IF NOT EXISTS`
+statements can fail. They take turns through an advisory lock, which also works across
+hosts.
+"""
+
+import asyncio
+import os
+import re
+import signal
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import asyncpg
+
+from chandlery.central_baseline.addresses import is_service_healthy
+from chandlery.central_baseline.composition.web_tier import WebTier
+from chandlery.central_baseline.db.database import STATEMENT_FAILURES
+from chandlery.central_baseline.errors import StartError
+from chandlery.central_baseline.servers.haproxy import DatabaseProxy
+from chandlery.common.ports import EVERYWHERE, LOOPBACK
+from chandlery.common.processes.children import Command
+from chandlery.common.processes.component import Component, RunJob, ServerProcess
+from chandlery.common.showing import HIDDEN, shown_error
+
+START_TIMEOUT_S = 60.0
+"""Seconds that a service has to respond to its first request."""
+DATABASE_TIMEOUT_S = 120.0
+"""Seconds that the first start waits for the database to be created."""
+PROXY_TIMEOUT_S = 5.0
+"""Seconds that a start waits for the database proxy to find the primary."""
+CONNECT_TIMEOUT_S = 5.0
+POLL_S = 0.1
+STARTUP_LOCK = int.from_bytes(b"chandler")
+HEALTH_PATH = "/health"
+PLACEHOLDER = re.compile(r"(?<!\$)\{(host|port|database_url)\}")
+VARIABLE = re.compile(r"\$\{?(HOST|PORT|DATABASE_URL|CHANDLERY_WORKERS)\b\}?")
+ASSIGNMENT = re.compile(r"\w+=")
+
+
+def expanded(words: Sequence[str], environment: Mapping[str, str]) -> list[str]:
+    """Return a command with `{port}`, `$PORT` and the like replaced by their values,
+    and with chandlery's own Python in place of the program `python`.
+    """
+
+    def value(match: re.Match[str]) -> str:
+        return environment[match[1].upper()]
+
+    found = [PLACEHOLDER.sub(value, word) for word in words]
+    # A word with spaces is a script for `sh -c`, which expands variables itself.
+    found = [word if " " in word else VARIABLE.sub(value, word) for word in found]
+    first = next((n for n, word in enumerate(found) if not ASSIGNMENT.match(word)), 0)
+    if found[first] in ("python", "python3"):
+        found[first] = sys.executable
+    return found
+
+
+def service_environment(host: str, port: int, dsn: str, workers: int) -> dict[str, str]:
+    """Return the variables that tell a service where to listen and to connect."""
+    url = urlsplit(dsn)
+    return {
+        "HOST": host,
+        "PORT": str(port),
+        "DATABASE_URL": dsn,
+        "PGHOST": str(url.hostname),
+        "PGPORT": str(url.port),
+        "PGUSER": str(url.username),
+        "PGPASSWORD": str(url.password),
+        "PGDATABASE": url.path.removeprefix("/"),
+        # Go's lib/pq requires TLS by default, and SQLAlchemy cannot pass this setting
+        # from a URL to asyncpg.
+        "PGSSLMODE": "disable",
+        # WEB_CONCURRENCY is not used, because it makes `uvicorn.run(app)` exit.
+        "CHANDLERY_WORKERS": str(workers),
+        "PYTHONUNBUFFERED": "1",  # The log then has the last lines before a crash.
+    }
+
+
+@dataclass(repr=False)
+class ServiceProcess:
+    """One copy of the user's service. `joined` is awaited after each start."""
+
+    words: Sequence[str]
+    folder: Path
+    environment: dict[str, str]
+    log: Path
+    cores: frozenset[int] | None = None
+    proxies: Sequence[DatabaseProxy] = ()
+    joined: Callable[[], Awaitable[None]] | None = None
+    health_path: str = HEALTH_PATH
+    start_timeout_s: float = START_TIMEOUT_S
+
+    name = "the service"
+    stop_signal = signal.SIGTERM
+
+    @property
+    def address(self) -> str:
+        return f"{self.environment['HOST']}:{self.environment['PORT']}"
+
+    async def prepare(self, run: RunJob) -> None:
+        """Wait briefly for the proxy, which at first also forwards to the standbys."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PROXY_TIMEOUT_S):
+                for proxy in self.proxies:
+                    await proxy.until_primary_is_found()
+
+    def command(self) -> Command:
+        # The user's PG variables, such as PGSERVICE, describe some other database.
+        inherited = (name for name in os.environ if re.fullmatch(r"PG[A-Z]+", name))
+        unset = [f"-u{name}" for name in inherited if name not in self.environment]
+        argv = ("env", *unset, *expanded(self.words, self.environment))
+        return Command(
+            argv, self.environment, self.folder, cores=self.cores, log=self.log
+        )
+
+    async def is_ready(self) -> bool:
+        host = self.environment["HOST"]
+        host = LOOPBACK if host in EVERYWHERE else host
+        return await is_service_healthy(
+            host, int(self.environment["PORT"]), self.health_path
+        )
+
+    async def after_ready(self) -> None:
+        if self.joined is not None:
+            await self.joined()
+
+
+class ServiceComponent(Component):
+    """An app server that runs the user's service.
+
+    Its first start holds the startup lock of the database at `lock_dsn`, if one is
+    given. `password` is removed from start errors, which quote the service's log.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        role: str,
+        servers: list[ServerProcess],
+        lock_dsn: str | None,
+        password: str,
+    ) -> None:
+        super().__init__(name, role, servers)
+        self._lock_dsn, self._password = lock_dsn, password
+
+    async def start(self) -> None:
+        dsn, self._lock_dsn = self._lock_dsn, None
+        try:
+            if dsn is None:
+                await super().start()
+            else:
+                async with startup_lock(dsn):
+                    await super().start()
+        except StartError as error:
+            text = str(error).replace(self._password, HIDDEN)
+            if text.startswith(f"{self.name}: {ServiceProcess.name}"):
+                text += (
+                    "\nA service must stay in the foreground, serve HTTP on "
+                    "$HOST:$PORT and answer its health check with a status below 500."
+                )
+            raise StartError(text) from None
+
+
+@asynccontextmanager
+async def startup_lock(dsn: str) -> AsyncIterator[None]:
+    """Wait for the database, and for any other copy that is starting."""
+    connection = await _connect_when_created(dsn)
+    try:
+        # A blocking pg_advisory_lock would hold a snapshot, for which a migration's
+        # CREATE INDEX CONCURRENTLY would wait forever.
+        query = "SELECT pg_try_advisory_lock($1)"
+        while True:
+            if await connection.fetchval(query, STARTUP_LOCK):
+                break
+            await asyncio.sleep(POLL_S)
+        yield
+    except STATEMENT_FAILURES as error:
+        reason = shown_error(error)
+        raise StartError(f"the database failed during the start: {reason}") from None
+    finally:
+        connection.terminate()
+
+
+async def _connect_when_created(dsn: str) -> asyncpg.Connection:
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + DATABASE_TIMEOUT_S
+    while True:
+        try:
+            return await asyncpg.connect(dsn, ssl=False, timeout=CONNECT_TIMEOUT_S)
+        except (*STATEMENT_FAILURES, asyncpg.TargetServerAttributeNotMatched) as error:
+            if clock() > deadline:
+                reason = shown_error(error)
+                raise StartError(f"the database is not ready: {reason}") from None
+        await asyncio.sleep(POLL_S)
+
+
+@dataclass
+class ServiceTier(WebTier):
+    """Creates app servers that run the command `words` in `folder`."""
+
+    words: Sequence[str] = field(default=(), repr=False)
+    folder: Path = Path()
+
+    def servers(self, name: str, port: int) -> list[ServerProcess]:
+        """Return the database proxy, if there is one, and the service."""
+        access, where = self.database.access(name), self.where
+        host = where.private(name) if self.rung.balanced else where.public(name)
+        service = ServiceProcess(
+            self.words,
+            self.folder,
+            service_environment(host, port, access.primary_dsn, self.rung.web.workers),
+            self.layout.log(name),
+            self.cores,
+            [proxy for proxy in access.beside if isinstance(proxy, DatabaseProxy)],
+            partial(self.join, name) if self.join is not None else None,
+            self.service_health or HEALTH_PATH,
+        )
+        return [*access.beside, service]
+
+    def assemble(self, name: str, role: str, servers: list[ServerProcess]) -> Component:
+        # A server that includes its database has no other copy to wait for.
+        lock_dsn = None if self.rung.together else self.database.audit_dsn
+        return ServiceComponent(name, role, servers, lock_dsn, self.secrets.shop)
+
+    def start_stages(self, apps: list[Component]) -> list[list[Component]]:
+        """Start the first copy alone, so that a broken service fails only once."""
+        return [apps[:1], apps[1:]]

@@ -1,0 +1,213 @@
+"""Tests of a user's service as the web tier: `chandlery central up --service`."""
+
+import asyncio
+import socket
+import sys
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chandlery.central_baseline import daemon, operations
+from chandlery.central_baseline.composition.service import (
+    ServiceComponent,
+    ServiceProcess,
+    expanded,
+    service_environment,
+    startup_lock,
+)
+from chandlery.central_baseline.config import Layout, Settings, service_words
+from chandlery.central_baseline.errors import StartError, UsageError
+from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.processes.children import Processes
+from chandlery.common.processes.meter import Meter
+from chandlery.common.processes.supervisor import leftovers
+from tests.central_baseline.client import Client, UpRung, client_of
+
+HERE = Path(__file__).parent
+PASSWORD = "marked-password"
+DSN = f"postgresql://service:{PASSWORD}@127.0.0.1:5432/service"
+UP_TIMEOUT_S = 240
+
+
+@pytest.mark.parametrize(
+    ("rung", "options", "reason"),
+    [
+        ("cached", {}, "only the shop uses"),
+        ("cdn", {}, "only the shop uses"),
+        ("vertical", {"database_dsn": DSN}, "--database-dsn"),
+        ("single", {"service": " "}, "needs a command"),
+        ("single", {"service": f"serve '{PASSWORD}"}, "cannot be parsed"),
+        ("single", {"service": "migrate && serve"}, "sh -c"),
+        ("single", {"service_dir": "/no/such/folder"}, "not a directory"),
+        ("single", {"service_health": "health"}, "a path"),
+        ("single", {"service_health": "/a\n/b"}, "a path"),
+        ("single", {"service": None, "service_dir": "."}, "need --service"),
+    ],
+)
+def test_unusable_service_settings_are_refused_with_the_reason(
+    rung: str, options: dict[str, Any], reason: str
+) -> None:
+    with pytest.raises(UsageError, match=reason) as raised:
+        Settings(rung, Path("unused"), **{"service": "serve", **options}).check()
+    assert PASSWORD not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [
+        ("serve --bind {host}:{port}", ["serve", "--bind", "127.0.0.1:80"]),
+        ("serve -p $PORT -b ${HOST}", ["serve", "-p", "80", "-b", "127.0.0.1"]),
+        ("serve $PORTS {other}", ["serve", "$PORTS", "{other}"]),
+        ("serve --db={database_url}", ["serve", f"--db={DSN}"]),
+        ("sh -c 'serve $DATABASE_URL'", ["sh", "-c", "serve $DATABASE_URL"]),
+        ("MODE=fast python3 app.py", ["MODE=fast", sys.executable, "app.py"]),
+        (".venv/bin/python app.py", [".venv/bin/python", "app.py"]),
+    ],
+)
+def test_placeholders_in_the_command_are_replaced(
+    command: str, words: list[str]
+) -> None:
+    environment = service_environment(LOOPBACK, 80, DSN, 1)
+    assert expanded(service_words(command), environment) == words
+
+
+async def start_error(folder: Path, command: str, timeout_s: float = 60) -> str:
+    """Start a service that must fail, and return the error's text."""
+    environment = service_environment(LOOPBACK, free_ports(1)[0], DSN, 1)
+    process = ServiceProcess(
+        service_words(command), folder, environment, folder / "log"
+    )
+    process.start_timeout_s = timeout_s
+    component = ServiceComponent("app1", "web", [process], None, PASSWORD)
+    meter = Meter(str(folder))
+    with Processes(meter.on_death) as processes:
+        component.attach(processes, meter)
+        with pytest.raises(StartError) as raised:
+            await component.start()
+    assert leftovers(folder) == []
+    return str(raised.value)
+
+
+async def test_crash_is_reported_with_the_log_and_without_the_password(
+    tmp_path: Path,
+) -> None:
+    text = await start_error(tmp_path, "sh -c 'echo cannot use $DATABASE_URL; exit 7'")
+    assert "code 7" in text
+    assert "cannot use postgresql://service:***@" in text
+
+
+async def test_missing_program_is_named(tmp_path: Path) -> None:
+    text = await start_error(tmp_path, "no-such-server --fast")
+    assert "no-such-server" in text
+    assert "code 127" in text
+
+
+async def test_service_that_never_listens_is_stopped_and_told_where_to_listen(
+    tmp_path: Path,
+) -> None:
+    text = await start_error(tmp_path, "sleep 600", timeout_s=0.3)
+    assert "was not ready" in text
+    assert "$HOST:$PORT" in text
+
+
+@pytest.mark.system
+class TestReplicatedService:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def rung(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpRung]:
+        folder = tmp_path_factory.mktemp("service")
+        command = "python probe_service.py {port}"
+        settings = Settings("redundant", folder, service=command, service_dir=str(HERE))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PGAPPNAME", "another application")
+            daemon.up(settings, UP_TIMEOUT_S)
+        yield UpRung("redundant", folder)
+        daemon.down(folder)
+        assert leftovers(folder) == []
+
+    @pytest.fixture
+    async def client(self, rung: UpRung) -> AsyncIterator[Client]:
+        async with client_of(rung) as found:
+            yield found
+
+    async def test_copies_create_their_schema_without_a_restart(
+        self, client: Client
+    ) -> None:
+        for name in ("app1", "app2"):
+            entry = await client.rung.component(name)
+            assert (entry["state"], entry["restarts"]) == ("running", 0)
+
+    async def test_startup_lock_admits_one_copy_at_a_time(self, rung: UpRung) -> None:
+        events = []
+
+        async def start() -> None:
+            async with startup_lock(rung.admin["dsn"]):
+                events.append("begin")
+                await asyncio.sleep(0.3)
+                events.append("end")
+
+        await asyncio.gather(start(), start())
+        assert events == ["begin", "end"] * 2
+
+    async def test_service_gets_its_directory_and_a_plain_database_url(
+        self, client: Client
+    ) -> None:
+        found = (await client.ask("GET", "/environment")).body
+        assert found["cwd"] == str(HERE)
+        assert found["argv"] == ["probe_service.py", found["PORT"]]
+        assert not {",", "?"} & {*found["DATABASE_URL"]}
+        assert "PGAPPNAME" not in found
+
+    def test_balancer_does_not_replay_a_get_without_a_response(
+        self, rung: UpRung
+    ) -> None:
+        # HTTP libraries may retry a GET themselves, so this test uses a socket.
+        def get(path: str) -> bytes:
+            port = int(rung.url.rpartition(":")[2])
+            with socket.create_connection((LOOPBACK, port)) as connection:
+                connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
+                with connection.makefile("rb") as response:
+                    return response.read()
+
+        assert b" 502 " in get("/record/drop")
+        assert get("/count/drop").endswith(b"\r\n\r\n1")
+
+    async def test_cpu_time_includes_child_processes(self, client: Client) -> None:
+        async def used_s() -> float:
+            entries = [await client.rung.component(name) for name in ("app1", "app2")]
+            return sum(entry["cpu_seconds"] for entry in entries)
+
+        before_s = await used_s()
+        await client.ask("POST", "/burn")
+        assert await used_s() - before_s > 0.9
+
+    def test_commands_of_the_shop_are_refused(self, rung: UpRung) -> None:
+        with pytest.raises(UsageError, match="needs the shop"):
+            operations.code_for(rung.folder, "anybody")
+
+    async def test_database_url_follows_a_new_primary(self, client: Client) -> None:
+        assert (await client.ask("POST", "/record/before")).status == 200
+        folder = client.rung.folder
+        before, after = await asyncio.to_thread(operations.switchover, folder, None)
+        assert before != after
+        async with asyncio.timeout(60):
+            while True:
+                if (await client.ask("POST", "/record/after")).status == 200:
+                    break
+                await asyncio.sleep(0.2)
+        assert (await client.ask("GET", "/count/before")).body == 1
+
+
+@pytest.mark.system
+def test_crash_in_a_topology_stops_everything_and_hides_the_password(
+    tmp_path: Path,
+) -> None:
+    command = "sh -c 'echo cannot use $DATABASE_URL; exit 1'"
+    with pytest.raises(StartError, match="cannot use postgresql") as raised:
+        daemon.up(Settings("horizontal", tmp_path, service=command), UP_TIMEOUT_S)
+    layout = Layout(tmp_path)
+    output = str(raised.value) + layout.log("supervisor").read_text()
+    assert layout.secrets().shop not in output
+    assert leftovers(tmp_path) == []
