@@ -25,6 +25,7 @@ from chandlery.bench.faults.cgroups import Cgroups, no_cgroups
 from chandlery.bench.faults.effects import drop_packets
 from chandlery.bench.load.actors import Actor, import_distributed
 from chandlery.bench.results.machine import machine_facts, package_versions
+from chandlery.bench.targets.application import start_error, unpack
 from chandlery.bench.targets.launch import (
     POLL_S,
     START_TIMEOUT_S,
@@ -43,6 +44,8 @@ from chandlery.common.processes.supervisor import sweep
 
 FOLDER = "{folder}"
 """A placeholder for the target's folder in `Launch.words`."""
+SERVICE_FOLDER = "{service folder}"
+"""A placeholder for the folder into which `Launch.service` is extracted."""
 LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is returned.
 CONNECT_TIMEOUT_S = 3.0
 ROUND_TRIPS = 9
@@ -59,7 +62,8 @@ class Launch:
 
     `words` are the arguments of the `chandlery` command. `files` are first written into
     the target's folder; None stands for a directory. The components are up once they
-    all run and the files in `results` exist.
+    all run and the files in `results` exist. `service` is an archive of the folder of a
+    user's service.
     """
 
     words: Sequence[str]
@@ -67,6 +71,8 @@ class Launch:
     results: Sequence[str] = ()
     files: Mapping[str, bytes | None] = field(default_factory=dict, repr=False)
     has_cgroups: bool = False
+    service: bytes | None = field(default=None, repr=False)
+    timeout_s: float = START_TIMEOUT_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +122,10 @@ class HostAgent(Actor):
             found: dict[str, dict[str, str]] = parse_json(child.output_json(), module)
         return found
 
+    async def has_program(self, program: str) -> bool:
+        """Return whether the host has a program that a user's service needs."""
+        return shutil.which(program) is not None
+
     async def listen(self, address: str, ports: Sequence[int]) -> dict[int, str]:
         """Listen on these ports until `stop`. Return the errors by port."""
         errors = {}
@@ -140,14 +150,22 @@ class HostAgent(Actor):
         await self.stop()
         async with self._changing:
             home = self._prepare(launch)
-            words = [word.replace(FOLDER, str(home)) for word in launch.words]
+            service = self._folder / "service"
+            if launch.service is None:
+                service.mkdir()
+            else:
+                await asyncio.to_thread(unpack, launch.service, service)
+            words = [
+                word.replace(FOLDER, str(home)).replace(SERVICE_FOLDER, str(service))
+                for word in launch.words
+            ]
             environment = {SETTING: str(self._folder / "placement.json")}
             log = self._folder / "up.log"
             child = self._child = Child(
                 [*WITHOUT_DASK_TUNING, *console_command(), *words], log, environment
             )
             await child.start()
-        deadline = time.monotonic() + START_TIMEOUT_S
+        deadline = time.monotonic() + launch.timeout_s
         while True:
             states = await self._states()
             is_written = all((home / name).exists() for name in launch.results)
@@ -155,8 +173,11 @@ class HostAgent(Actor):
                 return {name: (home / name).read_bytes() for name in launch.results}
             has_failed = child.exit_code is not None
             if has_failed or time.monotonic() > deadline:
-                how = "failed" if has_failed else f"took over {START_TIMEOUT_S:g} s"
-                raise TargetError(f"the start {how}; output: {child.last_words()}")
+                how = "failed" if has_failed else f"took over {launch.timeout_s:g} s"
+                raise TargetError(
+                    start_error(child.output())
+                    or f"the start {how}; output: {child.last_words()}"
+                )
             await asyncio.sleep(POLL_S)
 
     def _prepare(self, launch: Launch) -> Path:

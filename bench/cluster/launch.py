@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 import tomlkit
 
 from chandlery.bench.clients.http import HttpClient, RequestFailed
-from chandlery.bench.cluster.host import FOLDER, HostAgent, Launch
+from chandlery.bench.cluster.host import FOLDER, SERVICE_FOLDER, HostAgent, Launch
 from chandlery.bench.cluster.preflight import ClusterPlan
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.equipment import Equipment
@@ -38,6 +38,7 @@ from chandlery.bench.results.descriptor import (
     parse_descriptor,
 )
 from chandlery.bench.results.document import plural
+from chandlery.bench.targets.application import pack
 from chandlery.bench.targets.launch import (
     ACCOUNTS,
     INIT_TIMEOUT_S,
@@ -51,7 +52,9 @@ from chandlery.bench.targets.launch import (
     network_words,
     run_command,
     short_folder,
+    start_timeout_s,
     up_command,
+    web_servers,
     with_client_versions,
 )
 from chandlery.bench.targets.spec import TargetSpec, components_of
@@ -93,19 +96,21 @@ async def open_cluster(plan: ClusterPlan, count: int | None) -> AsyncIterator[Cl
         yield Cluster(plan, dict(zip(plan.hosts, agents, strict=True)), pool)
 
 
-async def _on(host: str, call: Awaitable[T]) -> T:
+async def _on(host: str, call: Awaitable[T], timeout_s: float = CALL_TIMEOUT_S) -> T:
     """Await a call to a host's agent. Raises TargetError, which names the host."""
     try:
-        async with asyncio.timeout(CALL_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s):
             return await call
     except (BenchError, SupervisionError, OSError) as error:
         text = PASSWORD.sub(HIDDEN, str(error)) or "no answer"
         raise TargetError(f"{host}: {text}") from None
 
 
-async def _on_all(calls: Iterable[tuple[str, Awaitable[T]]]) -> list[T]:
+async def _on_all(
+    calls: Iterable[tuple[str, Awaitable[T]]], timeout_s: float = CALL_TIMEOUT_S
+) -> list[T]:
     """Await calls to several hosts. The first failure cancels the other calls."""
-    tasks = [asyncio.ensure_future(_on(host, call)) for host, call in calls]
+    tasks = [asyncio.ensure_future(_on(host, call, timeout_s)) for host, call in calls]
     try:
         return await asyncio.gather(*tasks)
     finally:
@@ -218,18 +223,30 @@ class ClusterLauncher:
 
     async def _launch(self, launches: Mapping[str, Launch]) -> list[dict[str, bytes]]:
         agents = self._cluster.agents
-        return await _on_all(
-            (at, agents[at].start(one)) for at, one in launches.items()
-        )
+        starts = ((at, agents[at].start(one)) for at, one in launches.items())
+        spare_s = CALL_TIMEOUT_S - START_TIMEOUT_S
+        return await _on_all(starts, start_timeout_s(self._spec) + spare_s)
 
     def _for_host(self, host: str, words: list[str], **more: Any) -> Launch:
         here = replace(self._placement, here=self._cluster.plan.hosts[host].address)
-        return Launch(words, here, has_cgroups=self._has_cgroups, **more)
+        timeout_s = start_timeout_s(self._spec)
+        return Launch(
+            words, here, has_cgroups=self._has_cgroups, timeout_s=timeout_s, **more
+        )
 
     async def _start_central(self) -> Descriptor:
-        _, *words = up_command(self._spec, Path(FOLDER))
+        _, *words = up_command(self._spec, Path(FOLDER), None, SERVICE_FOLDER)
+        application, archives = self._spec.application, {}
+        if application is not None:
+            archive = await asyncio.to_thread(pack, application.folder)
+            archives = {self._host_of[n]: archive for n in web_servers(self._spec)}
         results = await self._launch(
-            {at: self._for_host(at, words, results=CENTRAL_FILES) for at in self._hosts}
+            {
+                at: self._for_host(
+                    at, words, results=CENTRAL_FILES, service=archives.get(at)
+                )
+                for at in self._hosts
+            }
         )
         self._home.mkdir(mode=0o700)
         # All hosts write the same files, except that each lists only its components.
@@ -244,7 +261,10 @@ class ClusterLauncher:
         descriptor = parse_descriptor(described)
         urls = read_json(self._home / "admin.json")["urls"]
         urls += [endpoint.url for endpoint in descriptor.endpoints]
-        await _until_ready([f"{url}/ready" for url in urls])
+        if application is None:
+            await _until_ready([f"{url}/ready" for url in urls])
+        elif "balancer" in roles.values():
+            await _until_ready([f"{url}/edge-health" for url in urls])
         return descriptor
 
     async def _start_chain(self) -> Descriptor:
@@ -274,8 +294,9 @@ class ClusterLauncher:
             software={**descriptor.software, "cores": self._cores()},
         )
         await _until_ready([endpoint.url for endpoint in endpoints], CHAIN_ID)
-        accounts, shop = self._home / ACCOUNTS, self._home / SHOP
-        await deploy_shop(endpoints[0].url, accounts, shop, self._log_folder)
+        if self._spec.application is None:
+            accounts, shop = self._home / ACCOUNTS, self._home / SHOP
+            await deploy_shop(endpoints[0].url, accounts, shop, self._log_folder)
         return await with_client_versions(descriptor)
 
     def _address(self, component: str, port: int) -> str:

@@ -27,6 +27,8 @@ from chandlery.bench.load.workers import WorkerSettings, measure_offset
 from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import load_descriptor
 from chandlery.bench.results.document import listed, plural
+from chandlery.bench.targets.application import files_of, installed_program
+from chandlery.bench.targets.launch import web_servers
 from chandlery.bench.targets.spec import PROVEN, TargetSpec, components_of
 from chandlery.bench.workload.fault_kinds import KIND_BY_NAME, Tool, kinds_using
 from chandlery.bench.workload.scenario import Scenario
@@ -163,6 +165,12 @@ def _check_targets(
                 f"{spec.name} depends on the loopback addresses of one machine, so it "
                 "cannot run with --cluster",
             )
+        if spec.application is not None and spec.kind == "central":
+            try:
+                files_of(spec.application.folder)
+                installed_program(spec.application)
+            except (BenchError, OSError) as error:
+                problems.add("targets", f"{spec.name}: {error}")
         if spec.size != 1:
             problems.add(
                 "targets",
@@ -323,6 +331,20 @@ class _Checks:
                 self._add(host.name, programs[name]["problem"])
             else:
                 host.facts.setdefault("programs", {})[name] = programs[name]["version"]
+        for program in sorted(self._service_programs(host)):
+            if not await agent.has_program(program):
+                self._add(host.name, f"the service needs {program}: install it there")
+
+    def _service_programs(self, host: Host) -> set[str]:
+        """Return the programs that start a user's service on this host."""
+        programs = (
+            installed_program(spec.application)
+            for spec in self._specs
+            if spec.application is not None and spec.kind == "central"
+            for name in web_servers(spec)
+            if self._plan.placements[spec.name][name] == host.name
+        )
+        return set(filter(None, programs))
 
     def _compare_packages(self, hosts: Sequence[Host]) -> None:
         """Require the same packages and programs on all hosts that run components."""

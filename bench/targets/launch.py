@@ -47,6 +47,14 @@ from chandlery.bench.results.descriptor import (
     Descriptor,
     load_descriptor,
 )
+from chandlery.bench.targets.application import (
+    SERVICE_OPTION,
+    SERVICE_START_S,
+    WEB_ROLES,
+    keep_logs,
+    service_options,
+    start_error,
+)
 from chandlery.bench.targets.spec import PROVEN, TargetSpec, components_of, parse_target
 from chandlery.bench.workload.fault_kinds import (
     CGROUP_KINDS,
@@ -104,6 +112,7 @@ class Running:
 class Launcher:
     """Starts one target with support for the given kinds of faults, and stops it again.
 
+    `name` is the target's name, or its parsed form, which may carry an application.
     `has_cgroups` puts each component into a cgroup. By default, cgroups are used if
     `faults` includes one that drops packets. `sites` spreads the components over
     several geographic sites. `cores` is the CPU allowance of a server of the standard
@@ -112,7 +121,7 @@ class Launcher:
 
     def __init__(
         self,
-        name: str,
+        name: str | TargetSpec,
         log_folder: Path,
         truth: str | None = None,
         faults: Collection[str] = (),
@@ -120,12 +129,12 @@ class Launcher:
         sites: "Sequence[Site]" = (),
         cores: float | None = None,
     ) -> None:
-        self.spec = parse_target(name)
+        self.spec = parse_target(name) if isinstance(name, str) else name
         self._allowance = None if cores is None else cores * self.spec.size
         self._sites = sites
         self._distances: Distances | None = None
         self._truth = truth  # the configuration of a synthetic target, as JSON
-        self._folder = short_folder(f"chandlery-{name[:12]}-")
+        self._folder = short_folder(f"chandlery-{self.spec.text[:12]}-")
         # Let other users enter the folder. Servers that refuse to run as root are
         # started as another user.
         self._folder.chmod(0o711)
@@ -154,18 +163,20 @@ class Launcher:
         log = self._log_folder / "up.log"
         child = self._child = Child(argv, log, self._environment)
         await child.start()
+        timeout_s = start_timeout_s(self.spec)
         try:
-            async with asyncio.timeout(START_TIMEOUT_S):
+            async with asyncio.timeout(timeout_s):
                 while not await _serves(home / "descriptor.json"):
                     if child.exit_code is not None:
-                        raise TargetError(
+                        reason = start_error(child.output()) or (
                             f"'{child.words}' ended with exit code {child.exit_code}; "
                             f"output: {child.last_words()}"
                         )
+                        raise TargetError(reason)
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise TargetError(
-                f"'{child.words}' was not ready within {START_TIMEOUT_S:g} s; "
+                f"'{child.words}' was not ready within {timeout_s:g} s; "
                 f"output: {child.last_words()}"
             ) from None
         descriptor = load_descriptor(home / "descriptor.json")
@@ -174,6 +185,7 @@ class Launcher:
             descriptor = replace(descriptor, links=links)
         if descriptor.world == "chain":
             descriptor = await with_client_versions(descriptor)
+        if descriptor.world == "chain" and self.spec.application is None:
             url = descriptor.endpoints[0].url
             await deploy_shop(url, home / ACCOUNTS, home / SHOP, self._log_folder)
         if PROVEN in self.spec.options:
@@ -212,6 +224,13 @@ class Launcher:
             return
         words = ["central", "switchover", "--dir", str(home), "--to", wanted]
         await run_command(words, self._log_folder / "switchover.log", START_TIMEOUT_S)
+        if self.spec.application is not None:
+            # A service has no known write to wait for, so give it new connections.
+            restart = ["central", "restart", "--dir", str(home)]
+            restart += [f"--component={name}" for name in web_servers(self.spec)]
+            log = self._log_folder / "switchover.log"
+            await run_command(restart, log, start_timeout_s(self.spec))
+            return
         async with asyncio.timeout(START_TIMEOUT_S):
             while True:
                 if await _writes(home):
@@ -282,6 +301,8 @@ class Launcher:
         equipment = self._equipment
         for disk in equipment.disks.values():
             disk.remove()
+        if self.spec.application is not None and self.spec.kind == "central":
+            keep_logs(self._folder / "t", web_servers(self.spec), self._log_folder)
         await asyncio.to_thread(shutil.rmtree, self._folder, ignore_errors=True)
         for relays in (equipment.relays, self._distances):
             if relays is not None:
@@ -299,9 +320,23 @@ def short_folder(prefix: str) -> Path:
     return Path(tempfile.mkdtemp(prefix=prefix, dir=where))
 
 
-def up_command(spec: TargetSpec, home: Path, cores: float | None = None) -> list[str]:
+def web_servers(spec: TargetSpec) -> list[str]:
+    """Return the names of a target's components that run the shop or the service."""
+    return [name for name, role in components_of(spec).items() if role in WEB_ROLES]
+
+
+def start_timeout_s(spec: TargetSpec) -> float:
+    """Return the seconds that a target may take to start."""
+    copies = 0 if spec.application is None else len(web_servers(spec))
+    return START_TIMEOUT_S + copies * SERVICE_START_S
+
+
+def up_command(
+    spec: TargetSpec, home: Path, cores: float | None = None, service_folder: str = ""
+) -> list[str]:
     """Return the command that starts a target in the foreground. `cores` is the CPU
-    allowance of each of its servers.
+    allowance of each of its servers. `service_folder` names a copy of the application's
+    folder, in which its service then runs.
     """
     if spec.kind == "synthetic":
         return [*PYTHON_MODULE, "chandlery.bench.targets.synthetic_target", str(home)]
@@ -315,6 +350,8 @@ def up_command(spec: TargetSpec, home: Path, cores: float | None = None) -> list
         ):
             if value:
                 words += [flag, str(value)]
+        if spec.application is not None:
+            words += service_options(spec.application, service_folder)
         return [*console_command(), *words]
     words = ["network", "up", str(home), *network_words(spec), "--foreground"]
     return [*console_command(), *words]
@@ -353,7 +390,7 @@ async def _serves(descriptor_path: Path) -> bool:
             await control.close()
         if not states or any(state.state != "running" for state in states):
             return False
-    return all([await _accepts(endpoint.url) for endpoint in descriptor.endpoints])
+    return all([await accepts(endpoint.url) for endpoint in descriptor.endpoints])
 
 
 async def _writes(home: Path) -> bool:
@@ -375,7 +412,8 @@ async def _writes(home: Path) -> bool:
     return True
 
 
-async def _accepts(url: str) -> bool:
+async def accepts(url: str) -> bool:
+    """Return whether the URL's host accepts a TCP connection."""
     parts = urlsplit(url)
     port = parts.port or (443 if parts.scheme == "https" else 80)
     try:
@@ -571,10 +609,12 @@ class Child:
         self._log = log
         self._environment = environment or {}
         self._process: asyncio.subprocess.Process | None = None
+        self._log_offset = 0
 
     async def start(self) -> None:
         """Start the process."""
         with self._log.open("ab") as log:
+            self._log_offset = log.tell()
             self._process = await asyncio.create_subprocess_exec(
                 *self._argv,
                 stdin=asyncio.subprocess.DEVNULL,
@@ -628,8 +668,15 @@ class Child:
 
     @property
     def words(self) -> str:
-        """The command line as a user would type it."""
-        return " ".join([Path(self._argv[0]).name, *self._argv[1:]])
+        """The command line as a user would type it, without a service's command,
+        which may contain a secret.
+        """
+        shown = (word for word in self._argv[1:] if not word.startswith(SERVICE_OPTION))
+        return " ".join([Path(self._argv[0]).name, *shown])
+
+    def output(self) -> str:
+        """Return what this process has written to the log."""
+        return self._log.read_bytes()[self._log_offset :].decode(errors="replace")
 
     def output_json(self) -> str:
         """Return the JSON object that the process printed, or raise TargetError."""

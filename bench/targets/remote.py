@@ -44,6 +44,7 @@ from chandlery.bench.targets.launch import (
     deploy_shop,
     with_client_versions,
 )
+from chandlery.bench.targets.service import RemoteService
 from chandlery.bench.targets.spec import TargetSpec
 from chandlery.bench.workload.declared import BFT, NO_LIMITS, Consensus, Limits
 from chandlery.bench.workload.scenario import External
@@ -232,11 +233,13 @@ def make_launcher(
     has_cgroups: bool | None = None,
     sites: "Sequence[Site]" = (),
     cores: float | None = None,
-) -> Launcher | Remote:
+) -> Launcher | Remote | RemoteService:
     """Return the launcher for a local target, or the connector for a remote one."""
+    if spec.is_service_url:
+        return RemoteService(spec)
     if spec.is_remote:
         return Remote(spec, log_folder)
-    return Launcher(spec.text, log_folder, None, faults, has_cgroups, sites, cores)
+    return Launcher(spec, log_folder, None, faults, has_cgroups, sites, cores)
 
 
 # Funding a shop

@@ -17,13 +17,14 @@
     chain=URL,URL,...              several nodes of one chain
     central=FILE                   a remote centralized shop, by its descriptor
     chain=FILE                     a remote chain, by its descriptor
+    service=URL,URL,...            the service of a user's workload, already running
 
 A remote target may be given a name: `besu:chain=URL`.
 """
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -41,6 +42,7 @@ from chandlery.bench.results.descriptor import (
     load_descriptor,
     node_url,
 )
+from chandlery.bench.workload.profile import Application
 from chandlery.bench.workload.scenario import External
 from chandlery.common.documents import Unreadable
 from chandlery.common.endpoints import endpoint_url
@@ -78,7 +80,9 @@ SHORTEST_DETECTION_S = {
     **dict.fromkeys(("replicated", "cached", "cdn", "redundant", "multi-region"), 20),
 }
 LONGEST_DETECTION_S = 600
-REMOTE = re.compile(r"(?:([a-zA-Z0-9][a-zA-Z0-9.-]{0,39}):)?(chain|central)=(.+)")
+REMOTE = re.compile(
+    r"(?:([a-zA-Z0-9][a-zA-Z0-9.-]{0,39}):)?(chain|central|service)=(.+)"
+)
 # Matches HOST:PORT, which is a URL that lacks its http:// prefix.
 ADDRESS = re.compile(r"[\w.-]+:[0-9]+(,.*)?")
 _COUNTS_HINT = (
@@ -98,7 +102,8 @@ class TargetSpec:
     holds what the scenario says about a remote chain. `web` and `replicas` are the
     numbers of web servers and standby databases, or 0 for the topology's default.
     `size` multiplies each server's CPU allowance, in runs that set allowances.
-    `block_time_ms` is a chain's block time, or 0 for blocks on demand.
+    `block_time_ms` is a chain's block time, or 0 for blocks on demand. `application`
+    is the user's application that runs instead of the shop.
     """
 
     text: str
@@ -115,6 +120,20 @@ class TargetSpec:
     followers: int = 0
     size: int = 1
     block_time_ms: int = 0
+    application: Application | None = field(default=None, repr=False)
+
+    @property
+    def world(self) -> str:
+        """The backend, "chain" or "central". It is "" for the synthetic target."""
+        if self.is_remote:
+            match = REMOTE.fullmatch(self.text)
+            return "chain" if match is None or match[2] == "chain" else "central"
+        return {"validators": "chain", "central": "central"}.get(self.kind, "")
+
+    @property
+    def is_service_url(self) -> bool:
+        """Whether the target is a user's service that is given by URL."""
+        return self.kind == "url" and self.world == "central"
 
     @property
     def rung(self) -> str:
@@ -156,9 +175,43 @@ def parse_target(text: str) -> TargetSpec:
     known = [*CENTRAL_RUNGS, "validators-N", "synthetic"]
     raise BenchError(
         f"there is no target {shown(text)}; there are: {', '.join(known)}, "
-        f"chain=URL, chain=DESCRIPTOR and central=DESCRIPTOR{nearest(text, known)}"
+        f"chain=URL, service=URL, chain=DESCRIPTOR and central=DESCRIPTOR"
+        f"{nearest(text, known)}"
         f"{_COUNTS_HINT if re.search('-[a-z]+-?[0-9]', text) else ''}"
     )
+
+
+def with_application(spec: TargetSpec, application: Application | None) -> TargetSpec:
+    """Return the target with a user's application, or with the shop for None. Raises
+    BenchError if the target cannot run it.
+    """
+    spec = replace(spec, application=application)
+    for error in application_errors([spec]):
+        raise BenchError(error)
+    return spec
+
+
+def application_errors(specs: Iterable[TargetSpec]) -> list[str]:
+    """Return one message for each target that cannot run its application."""
+    reasons = {spec.name: _why_not_runnable(spec) for spec in specs}
+    return [f"{name}: {reason}" for name, reason in reasons.items() if reason]
+
+
+def _why_not_runnable(spec: TargetSpec) -> str:
+    if spec.application is None:
+        return "service=URL needs --workload FILE" if spec.is_service_url else ""
+    if spec.kind == "synthetic":
+        return "this target only imitates the shop, so it cannot run a workload"
+    if spec.kind != "central":
+        return ""
+    if "cache" in components_of(spec).values():
+        return "only the shop uses this topology's caches; use replicated or redundant"
+    if not spec.application.command:
+        return (
+            "the workload has no command that starts its service; set `command` in "
+            "its ServiceWorkload class, or use --target service=URL"
+        )
+    return ""
 
 
 def across_sites(texts: Iterable[str]) -> tuple[str, ...]:
@@ -255,6 +308,8 @@ def _chain(text: str, validators: int, options: tuple[str, ...]) -> TargetSpec:
 
 def _remote(text: str, name: str | None, world: str, where: str) -> TargetSpec:
     path = Path(where)
+    if world == "service":
+        return _by_url(text, name, world, where)
     if not path.is_file():
         if "://" in where or ADDRESS.fullmatch(where):
             return _by_url(text, name, world, where)
@@ -274,12 +329,12 @@ def _by_url(text: str, name: str | None, world: str, where: str) -> TargetSpec:
     if world == "central":
         raise BenchError(
             f"'{shown_text(text)}': a central target is named by its descriptor.json, "
-            "with its admin.json in the same folder"
+            "with its admin.json in the same folder; for a workload, use service=URL"
         )
     if len({url.rstrip("/") for url in urls}) < len(urls):
         raise BenchError(f"'{shown_text(text)}' names a node twice")
     place = urlsplit(urls[0]).netloc.rpartition("@")[2]
-    made = f"chain-{re.sub(r'[^a-zA-Z0-9.-]', '-', place)}"
+    made = f"{world}-{re.sub(r'[^a-zA-Z0-9.-]', '-', place)}"
     return TargetSpec(text, name or made, "url", ",".join(urls))
 
 
@@ -387,4 +442,5 @@ def with_detection(spec: TargetSpec, seconds: int) -> TargetSpec | None:
     plain = parse_target(spec.text.partition("-detect-")[0])
     if plain.kind != "validators" and plain.rung not in SHORTEST_DETECTION_S:
         return None
-    return parse_target(f"{plain.text}-detect-{seconds}s")
+    timed = parse_target(f"{plain.text}-detect-{seconds}s")
+    return replace(timed, application=spec.application)

@@ -1,0 +1,144 @@
+"""Prepares a user's service for a topology, and collects what it leaves behind.
+
+The service runs in the workload's folder. For a cluster, `pack` archives that folder,
+and `unpack` restores it on each host that runs an app server.
+"""
+
+import io
+import os
+import re
+import shlex
+import tarfile
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from chandlery.bench.errors import BenchError
+from chandlery.bench.workload.profile import Application
+from chandlery.common.documents import Unreadable, read_json
+from chandlery.common.showing import HIDDEN
+
+SERVICE_OPTION = "--service="
+SERVICE_START_S = 60.0
+"""Seconds that a topology allows each copy of a service for its start."""
+WEB_ROLES = ("web", "server")
+LOG_BYTES_MAX = 4 << 20  # Only this much of the end of each log is kept.
+FOLDER_MB_MAX = 200
+FOLDER_FILES_MAX = 100_000
+SKIPPED_NAMES = (".git", "__pycache__", ".mypy_cache", ".ruff_cache", "runs")
+# These files mark a virtual environment and a topology's data directory.
+SKIPPED_MARKS = ("pyvenv.cfg", "rung.json")
+START_ERROR = re.compile(r"(\w+: the service at [^\n;]*); log [^\n]*:\n(.*)", re.DOTALL)
+
+
+def service_options(application: Application, folder: str = "") -> list[str]:
+    """Return the options of `central up` that run the service, by default in the
+    application's own folder.
+    """
+    return [
+        SERVICE_OPTION + shlex.join(application.command),
+        f"--service-dir={folder or application.folder.absolute()}",
+        f"--service-health={application.health_path}",
+    ]
+
+
+def start_error(output: str) -> str | None:
+    """Return why the service did not start, given the output of `central up`. Return
+    None if the service is not the cause.
+    """
+    found = START_ERROR.search(output)
+    return found and f"{found[1]}. Its last output:\n{found[2].strip()}"
+
+
+def keep_logs(home: Path, names: list[str], log_folder: Path) -> None:
+    """Append the logs of these app servers to files in `log_folder`, without the
+    topology's passwords. `home` is the topology's directory.
+    """
+    try:
+        secrets = read_json(home / "secrets.json").values()
+    except Unreadable:
+        return  # The topology failed before it started anything.
+    for name in names:
+        with suppress(FileNotFoundError):
+            content = (home / "logs" / f"{name}.log").read_bytes()
+            for secret in secrets:
+                content = content.replace(secret.encode(), HIDDEN.encode())
+            with (log_folder / f"service-{name}.log").open("ab") as log:
+                log.write(content[-LOG_BYTES_MAX:])
+
+
+def files_of(folder: Path) -> list[Path]:
+    """List the files that a cluster's hosts receive. Raises BenchError if they exceed
+    a limit, or if a link leaves the folder.
+    """
+    found: list[Path] = []
+    size = 0
+    for path in _walk(folder):
+        found.append(path)
+        size += path.lstat().st_size
+        if size > FOLDER_MB_MAX * 10**6 or len(found) > FOLDER_FILES_MAX:
+            raise BenchError(
+                f"{folder} is copied to the cluster's hosts, but has more than "
+                f"{FOLDER_MB_MAX} MB or {FOLDER_FILES_MAX:,} files; move the workload "
+                "and the service to a folder of their own"
+            )
+        if path.is_symlink() and (
+            path.readlink().is_absolute()
+            or not path.resolve().is_relative_to(folder.resolve())
+        ):
+            raise BenchError(
+                f"the link {path} would not work on the cluster's hosts; replace it "
+                "with a copy"
+            )
+    return found
+
+
+def _walk(folder: Path) -> Iterator[Path]:
+    for path in sorted(folder.iterdir()):
+        if path.name in SKIPPED_NAMES:
+            continue
+        if path.is_symlink() or path.is_file():
+            yield path
+        elif path.is_dir() and not any((path / m).exists() for m in SKIPPED_MARKS):
+            yield path
+            yield from _walk(path)
+
+
+def pack(folder: Path) -> bytes:
+    """Return a tar archive of a service's folder. Raises BenchError."""
+    content = io.BytesIO()
+    try:
+        with tarfile.open(fileobj=content, mode="w") as archive:
+            for path in files_of(folder):
+                archive.add(path, path.relative_to(folder), recursive=False)
+    except OSError as error:
+        raise BenchError(f"{error.filename} cannot be read: {error.strerror}") from None
+    return content.getvalue()
+
+
+def unpack(content: bytes, folder: Path) -> None:
+    """Extract an archive from `pack` into a new private folder."""
+    folder.mkdir(mode=0o700)
+    with tarfile.open(fileobj=io.BytesIO(content)) as archive:
+        # Python has had extraction filters since 3.11.4.
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
+
+
+def installed_program(application: Application) -> str | None:
+    """Return the program that a host must have in order to run the service. Return None
+    if the program is Python, or comes with the service's folder.
+    """
+    words = (word for word in application.command if not re.match(r"\w+=", word))
+    program = next(words, "python")
+    if program in ("python", "python3"):
+        return None
+    if os.sep in program and not os.path.isabs(program):
+        path = Path(os.path.normpath(application.folder / program))
+        if path in files_of(application.folder):
+            return None
+        raise BenchError(
+            f"the service's program {program} is not among the files that are copied "
+            "to the cluster's hosts; name a program that is installed there"
+        )
+    return program

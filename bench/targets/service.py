@@ -1,0 +1,53 @@
+"""Connects to a user's service that is already running: `--target service=URL`."""
+
+from pathlib import Path
+from shutil import rmtree
+from tempfile import mkdtemp
+
+from chandlery.bench.results.descriptor import Descriptor, Endpoint
+from chandlery.bench.targets.launch import Running, TargetError, accepts
+from chandlery.bench.targets.spec import TargetSpec, application_errors
+from chandlery.common.showing import shown_url
+
+DURABILITY = (
+    "acknowledged means that the service returned a status below 400; what it has "
+    "stored by then is a matter of the service"
+)
+
+
+class RemoteService:
+    """A service by URL, which the benchmark neither starts nor stops."""
+
+    def __init__(self, spec: TargetSpec) -> None:
+        self._spec = spec
+        self._folder = Path(mkdtemp(prefix="chandlery-remote-"))
+
+    async def start(self) -> Running:
+        """Check that every URL accepts connections. Raises TargetError."""
+        for error in application_errors([self._spec]):
+            raise TargetError(error)
+        urls = [url.rstrip("/") for url in self._spec.where.split(",")]
+        for url in urls:
+            if not await accepts(url):
+                raise TargetError(
+                    f"{shown_url(url)} accepts no connection; is the service running?"
+                )
+        descriptor = Descriptor(
+            world="central",
+            rung="by URL",
+            endpoints=tuple(
+                Endpoint(url, "http", f"server{number}")
+                for number, url in enumerate(urls, start=1)
+            ),
+            control=None,
+            components=(),
+            links=(),
+            chain=None,
+            durability=DURABILITY,
+            software={},
+        )
+        return Running(self._spec.name, descriptor, self._folder)
+
+    async def stop(self) -> None:
+        """Delete the local temporary files. The service keeps running."""
+        rmtree(self._folder, ignore_errors=True)

@@ -1,0 +1,157 @@
+"""Tests of targets that run a user's application instead of the shop."""
+
+import json
+import os
+import socket
+from pathlib import Path
+
+import pytest
+
+from chandlery.bench.errors import BenchError
+from chandlery.bench.targets import application as applications
+from chandlery.bench.targets.application import installed_program, pack, unpack
+from chandlery.bench.targets.launch import Child, Launcher, TargetError, up_command
+from chandlery.bench.targets.remote import make_launcher
+from chandlery.bench.targets.spec import (
+    TargetSpec,
+    parse_target,
+    with_application,
+    with_detection,
+)
+from chandlery.bench.workload.profile import Application
+from chandlery.common.ports import LOOPBACK, free_ports
+
+SERVICE = Application(Path(), ("node", "server.js"))
+
+
+def target(text: str, application: Application | None = SERVICE) -> TargetSpec:
+    return with_application(parse_target(text), application)
+
+
+@pytest.mark.parametrize(
+    ("text", "application", "reason"),
+    [
+        ("cached", SERVICE, "only the shop"),
+        ("cdn-web-3", SERVICE, "only the shop"),
+        ("synthetic", SERVICE, "cannot run a workload"),
+        ("single", Application(Path()), "no command"),
+        ("service=http://127.0.0.1:1", None, "--workload"),
+    ],
+)
+def test_target_that_cannot_run_the_application_is_refused_with_the_reason(
+    text: str, application: Application | None, reason: str
+) -> None:
+    with pytest.raises(BenchError, match=reason):
+        target(text, application)
+
+
+@pytest.mark.parametrize(
+    ("text", "world"),
+    [
+        ("multi-region", "central"),
+        ("validators-4", "chain"),
+        ("besu:chain=http://127.0.0.1:1", "chain"),
+        ("api:service=127.0.0.1:1,127.0.0.1:2", "central"),
+    ],
+)
+def test_backend_is_known_before_the_start(text: str, world: str) -> None:
+    assert target(text).world == world
+
+
+def test_detection_timeout_keeps_the_application() -> None:
+    timed = with_detection(target("redundant"), 20)
+    assert timed is not None
+    assert (timed.detection_s, timed.application) == (20, SERVICE)
+
+
+def test_secrets_of_a_service_are_not_shown(tmp_path: Path) -> None:
+    by_url = target("service=http://user:marked@127.0.0.1:1/marked")
+    by_command = target("single", Application(tmp_path, ("KEY=marked", "serve")))
+    child = Child(up_command(by_command, tmp_path), tmp_path / "log")
+    assert "marked" not in by_url.shown + by_url.name + child.words + repr(by_command)
+
+
+async def test_service_by_url_has_one_endpoint_per_url(tmp_path: Path) -> None:
+    with (
+        socket.create_server((LOOPBACK, 0)) as first,
+        socket.create_server((LOOPBACK, 0)) as second,
+    ):
+        urls = [f"http://{LOOPBACK}:{s.getsockname()[1]}/v1" for s in (first, second)]
+        launcher = make_launcher(target(f"service={urls[0]}/,{urls[1]}"), tmp_path)
+        running = await launcher.start()
+        await launcher.stop()
+    assert running.descriptor.world == "central"
+    assert [endpoint.url for endpoint in running.descriptor.endpoints] == urls
+    assert not running.folder.exists()
+
+
+async def test_service_by_url_that_is_down_is_named(tmp_path: Path) -> None:
+    address = f"{LOOPBACK}:{free_ports(1)[0]}"
+    launcher = make_launcher(target(f"service={address}"), tmp_path)
+    with pytest.raises(TargetError, match=f"{address} accepts no connection"):
+        await launcher.start()
+    await launcher.stop()
+
+
+def test_archive_keeps_programs_and_links_and_skips_environments(
+    tmp_path: Path,
+) -> None:
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    for name in ("bin/serve", "env/pyvenv.cfg", ".git/HEAD", "runs/1/report.html"):
+        (source / name).parent.mkdir(parents=True)
+        (source / name).write_text(name)
+    (source / "bin/serve").chmod(0o755)
+    (source / "start").symlink_to("bin/serve")
+    unpack(pack(source), copy)
+    assert sorted(path.name for path in copy.rglob("*")) == ["bin", "serve", "start"]
+    assert os.access(copy / "start", os.X_OK)
+
+
+def test_folder_that_cannot_be_copied_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "shared").symlink_to("..")
+    with pytest.raises(BenchError, match="link"):
+        pack(tmp_path)
+    with (tmp_path / "data").open("wb") as file:
+        file.truncate(applications.FOLDER_MB_MAX * 10**6 + 1)
+    with pytest.raises(BenchError, match="folder of their own"):
+        pack(tmp_path)
+
+
+def test_hosts_need_only_programs_that_are_not_copied(tmp_path: Path) -> None:
+    def needed(*command: str) -> str | None:
+        return installed_program(Application(tmp_path, command))
+
+    (tmp_path / "serve").touch()
+    assert needed("MODE=fast", "node", "server.js") == "node"
+    assert needed("python", "service.py") is None
+    assert needed("./serve") is None
+    with pytest.raises(BenchError, match="not among the files"):
+        needed(".venv/bin/python", "service.py")
+
+
+@pytest.mark.system
+async def test_crashing_service_is_reported_and_logged_without_its_password(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "app.py").write_text("import os\nexit(os.environ['DATABASE_URL'])\n")
+    spec = target("single", Application(tmp_path, ("python", "app.py")))
+    launcher = Launcher(spec, tmp_path)
+    try:
+        with pytest.raises(TargetError, match=r"ended with code 1\. Its last output"):
+            await launcher.start()
+    finally:
+        await launcher.stop()
+    assert "://service:***@" in (tmp_path / "service-server.log").read_text()
+
+
+@pytest.mark.system
+async def test_chain_for_an_application_has_funded_accounts_and_no_shop(
+    tmp_path: Path,
+) -> None:
+    launcher = Launcher(target("validators-1", Application(tmp_path)), tmp_path)
+    try:
+        running = await launcher.start()
+        assert json.loads((running.folder / "accounts.json").read_text())
+        assert not (running.folder / "shop.json").exists()
+    finally:
+        await launcher.stop()
