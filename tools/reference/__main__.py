@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Iterable
 
-from tools.reference import cli, configuration, json_rpc, python, scenario
+from tools.reference import cli, configuration, http_api, json_rpc, python, scenario
 from tools.reference.markdown import undescribed
 from tools.reference.source import ROOT
 
@@ -14,6 +14,7 @@ PAGES: dict[str, tuple[str, Callable[[], Iterable[str]]]] = {
     "configuration.md": ("Configuration reference", configuration.blocks),
     "scenario.md": ("Scenario and descriptor reference", scenario.blocks),
     "json-rpc.md": ("JSON-RPC reference", json_rpc.blocks),
+    "http-api.md": ("HTTP API reference", http_api.blocks),
     "python.md": ("Python API reference", python.blocks),
 }
 """For each reference page, by file name: its title, and the function that yields its

@@ -47,8 +47,8 @@ def fields_of(schema: dict[str, Any]) -> Iterator[tuple[str, str]]:
         yield from fields_of(inner.get("items", {}))
 
 
-def test_the_readme_names_the_fields_that_routes_read() -> None:
-    text = (Path(__file__).parents[4] / "central_baseline" / "README.md").read_text()
+def test_the_reference_names_the_fields_that_routes_read() -> None:
+    text = (Path(__file__).parents[4] / "docs/reference/http-api.md").read_text()
     row = re.compile(r"^\| `(\w+) (/api/[^`?]*)`[^|]*\| `(\{.*?\})`", re.MULTILINE)
     documented = {
         (path, method.lower()): body for method, path, body in row.findall(text)

@@ -1,0 +1,40 @@
+"""The routes of the centralized shop, from its OpenAPI document."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from chandlery.central_baseline.web.openapi import document
+from tools.reference.markdown import table
+
+INTRODUCTION = """\
+These are the [centralized shop](../../central_baseline/README.md#http-api)'s
+routes. A `?` marks an optional field."""
+
+
+def blocks() -> Iterator[str]:
+    """Yield the Markdown blocks of the HTTP API reference."""
+    yield INTRODUCTION
+    rows = (
+        (f"`{method.upper()} {path}`", _body(operation), operation["summary"])
+        for path, methods in document()["paths"].items()
+        for method, operation in methods.items()
+    )
+    yield table(("Route", "Body", "Description"), rows)
+
+
+def _body(operation: dict[str, Any]) -> str:
+    if "requestBody" not in operation:
+        return "none"
+    schema = operation["requestBody"]["content"]["application/json"]["schema"]
+    return f"`{_fields(schema)}`"
+
+
+def _fields(schema: dict[str, Any]) -> str:
+    """Return an object's field names, with those of the objects in its lists."""
+    fields = []
+    for name, inner in schema["properties"].items():
+        field = f'"{name}"' + ("" if name in schema["required"] else "?")
+        if "properties" in (items := inner.get("items", {})):
+            field += f": [{_fields(items)}]"
+        fields.append(field)
+    return "{" + ", ".join(fields) + "}"
