@@ -51,7 +51,7 @@ def test_target_that_cannot_run_the_application_is_refused_with_the_reason(
         ("multi-region", "central"),
         ("validators-4", "chain"),
         ("besu:chain=http://127.0.0.1:1", "chain"),
-        ("api:service=127.0.0.1:1,127.0.0.1:2", "central"),
+        ("api:service=http://127.0.0.1:1,http://127.0.0.1:2", "central"),
     ],
 )
 def test_backend_is_known_before_the_start(text: str, world: str) -> None:
@@ -87,7 +87,7 @@ async def test_service_by_url_has_one_endpoint_per_url(tmp_path: Path) -> None:
 
 async def test_service_by_url_that_is_down_is_named(tmp_path: Path) -> None:
     address = f"{LOOPBACK}:{free_ports(1)[0]}"
-    launcher = make_launcher(target(f"service={address}"), tmp_path)
+    launcher = make_launcher(target(f"service=http://{address}"), tmp_path)
     with pytest.raises(TargetError, match=f"{address} accepts no connection"):
         await launcher.start()
     await launcher.stop()
