@@ -49,13 +49,12 @@ from chandlery.bench.clients.interface import (
 )
 from chandlery.bench.clients.nodes import (
     BATCH_MAX,
-    FinalTransaction,
     Nodes,
     RpcRefusal,
-    Watcher,
     all_reach,
     newest_height,
 )
+from chandlery.bench.clients.watcher import FinalTransaction, Watcher
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Audit, Outcome
 from chandlery.bench.workload.declared import Limits
@@ -259,7 +258,7 @@ class ChainAdapter:
         self._forget_setup()
 
     def _forget_setup(self) -> None:
-        self._watcher.blocks.clear()
+        self._watcher.reset()
         self._nodes.hits.take()
         self._hits = None
 
@@ -420,7 +419,7 @@ class ChainAdapter:
         anew = 0 if self._wallets is None else self._wallets.signed_anew
         spent = self._verifying.samples
         hits = self._hits_of_load()
-        return [*self._watcher.blocks, {"signed_anew": anew}, *spent, *hits]
+        return [*self._watcher.observations(), {"signed_anew": anew}, *spent, *hits]
 
     def _accounts(self) -> Wallets:
         assert self._wallets is not None, "provision() comes first"

@@ -1,16 +1,6 @@
-"""A JSON-RPC client with failover over a chain's nodes, and a watcher for finality.
+"""A JSON-RPC client with failover over a chain's nodes.
 
 The module `failover` decides which node gets a customer's request.
-
-The watcher subscribes to new blocks at every node over WebSocket. It uses the first
-announcement of each block, and reads the transactions' outcomes from the block's
-receipts. Blocks are assumed to be final, so a chain that can reorganise needs another
-adapter. Each watched transaction has a future that any number of attempts may await.
-
-A node is polled instead if it has no subscriptions, or no WebSocket at its HTTP address
-(geth uses another port). Polling adds at most HEIGHT_POLL_S to the latency, or more
-under a rate limit. Receipts are requested per block, or one by one from nodes that lack
-`eth_getBlockReceipts` (geth before 1.13, GoQuorum).
 
 A batch that is too large for a node is split. A rate limit or a full transaction pool
 reaches the caller as a refusal, except that a `patient` client waits and tries again.
@@ -19,16 +9,11 @@ reaches the caller as a refusal, except that a `patient` client waits and tries 
 import asyncio
 import random
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from copy import copy
-from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from typing import Any
-
-import aiohttp
-import orjson
 
 from chandlery.bench.clients.failover import Endpoints
 from chandlery.bench.clients.http import HttpClient, Reply, RequestFailed
@@ -53,6 +38,8 @@ BATCH_MAX = 40
 RETURNS_MAX = 10
 ANSWER_S = 10.0
 POLL_S = 0.2
+HEIGHT_POLL_S = 0.02
+POLL_SHARE = 0.2  # the fraction of a declared rate limit that polling may use
 STILL_S = 30.0  # how long to wait for a lagging node that makes no progress
 # Maximum seconds to wait for a lagging node, even if it is making progress.
 CATCH_UP_S_MAX = 120.0
@@ -198,8 +185,26 @@ class Nodes(Endpoints):
             results += await self._results(node, body)
         return results
 
+    async def stream(
+        self,
+        node: int,
+        calls: Sequence[tuple[str, tuple[Any, ...]]],
+        on_result: Callable[[Any], None],
+    ) -> None:
+        """Make calls as `batch` does, but pass each result to `on_result` when it
+        arrives, so that a cancellation loses none. Raises RpcRefusal.
+        """
+        for body in Batch(calls).bodies:
+            for result in await self._results(node, body, on_result=on_result):
+                if isinstance(result, RpcRefusal):
+                    raise result
+
     async def _results(
-        self, node: int, requests: list[dict[str, Any]], is_plain: bool = False
+        self,
+        node: int,
+        requests: list[dict[str, Any]],
+        is_plain: bool = False,
+        on_result: Callable[[Any], None] | None = None,
     ) -> list[Any]:
         """Return the result or the RpcRefusal of each request. The id of each request
         must be its index. `is_plain` sends a single request without a batch.
@@ -215,6 +220,10 @@ class Nodes(Endpoints):
             is_alone = is_plain or (len(part) == 1 and limits.batch_calls is not None)
             answer = await self._post(node, part[0] if is_alone else part)
             again, refusal = _sort_out(part, answer, is_alone, results)
+            if on_result is not None:
+                for request in part:
+                    if not isinstance(results[request["id"]], RpcRefusal):
+                        on_result(results[request["id"]])
             if refusal is None or refusal.limit is None:
                 limits.accepted(len(part))
             elif refusal.limit == BATCH:
@@ -438,283 +447,3 @@ async def _height(nodes: Nodes, node: int) -> int | str:
         except (RequestFailed, RpcRefusal, TypeError, ValueError) as error:
             return str(error)
     return f"it stayed at its rate limit for {PATIENCE_S:g} s"
-
-
-RECONNECT_S = 0.5
-HEIGHT_POLL_S = 0.02
-POLL_SHARE = 0.2  # the fraction of a declared rate limit that polling may use
-FIRST_NODE_TIMEOUT_S = 30.0
-MESSAGE_BYTES_MAX = 8 << 20
-BLOCKS_BEHIND_MAX = 10_000
-# When a block arrives, wake this many waiting client sessions per event loop iteration.
-# Resuming a session takes a few tenths of a millisecond.
-WOKEN_TOGETHER = 3
-# Time limit for waking client sessions gradually after their block arrives. The
-# remaining sessions are then woken together, because on a busy chain the next block is
-# already due.
-WAKE_TIME_MAX_NS = 100_000_000
-METHOD_NOT_FOUND = -32601
-# Initial timeout for reading a block from a node, if there are other nodes to try. It
-# doubles after every timeout, and is reset when a block is read.
-HEAD_TIMEOUT_S = 2.0
-HEAD_TIMEOUT_S_MAX = 32.0
-
-
-@dataclass(frozen=True, slots=True)
-class FinalTransaction:
-    """A transaction in a final block. `final_ns` is the monotonic time at which the
-    client received its receipt.
-    """
-
-    succeeded: bool
-    logs: list[dict[str, Any]]
-    block: int
-    final_ns: int
-
-
-class Watcher:
-    """Watches all nodes for new blocks, and resolves a future when an expected
-    transaction becomes final.
-    """
-
-    def __init__(self, nodes: Nodes) -> None:
-        self._nodes = nodes
-        self._expected: dict[str, asyncio.Future[FinalTransaction]] = {}
-        self._tasks: list[asyncio.Task[None]] = []
-        self._session: aiohttp.ClientSession | None = None
-        self._lock = asyncio.Lock()
-        self._one_by_one: set[int] = set()
-        self._patience_s = HEAD_TIMEOUT_S
-        self.height = -1
-        # The highest block number announced by any node, even if its receipts are not
-        # read yet.
-        self.shown = -1
-        self.reached = [-1] * len(nodes.urls)
-        """The highest block number that each node is known to have."""
-        self.opened_at = 0
-        self.blocks: list[dict[str, Any]] = []
-        self.connected = asyncio.Event()
-
-    async def open(self) -> None:
-        """Start watching for blocks, and return once at least one node is connected."""
-        self.height = int(await self._nodes.anywhere("eth_blockNumber"), 16)
-        self.opened_at = self.height
-        self._session = aiohttp.ClientSession()
-        self._tasks = [
-            asyncio.create_task(self._follow(node))
-            for node in range(len(self._nodes.urls))
-        ]
-        try:
-            async with asyncio.timeout(FIRST_NODE_TIMEOUT_S):
-                await self.connected.wait()
-        except TimeoutError:
-            await self.close()
-            raise BenchError(
-                f"no node lets a client follow it within {FIRST_NODE_TIMEOUT_S:g} s"
-            ) from None
-
-    async def close(self) -> None:
-        """Stop watching for blocks, and cancel the pending futures."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        if self._session is not None:
-            await self._session.close()
-        for future in self._expected.values():
-            future.cancel()
-
-    def expect(self, digest: str) -> asyncio.Future[FinalTransaction]:
-        """Return the future for a transaction's receipt, creating it on first use."""
-        future = self._expected.get(digest)
-        if future is None:
-            future = asyncio.get_running_loop().create_future()
-            self._expected[digest] = future
-        return future
-
-    def forget(self, digest: str) -> None:
-        """Drop a transaction's future and receipt once they are no longer needed."""
-        self._expected.pop(digest, None)
-
-    async def look_up(self, node: int, digest: str) -> bool:
-        """Ask a node for a transaction's receipt, in case its block was missed. Return
-        True if the transaction is final.
-        """
-        receipt = await self._nodes.call(node, "eth_getTransactionReceipt", digest)
-        if receipt is None:
-            return False
-        self._note_reached(node, int(receipt["blockNumber"], 16))
-        self._resolve(receipt, time.monotonic_ns())
-        return True
-
-    def _note_reached(self, node: int, number: int) -> None:
-        self.reached[node] = max(self.reached[node], number)
-
-    async def _follow(self, node: int) -> None:
-        """Watch one node for new blocks, and reconnect after failures."""
-        url = self._nodes.urls[node].replace("http", "ws", 1)
-        while True:
-            with suppress(aiohttp.ClientError, OSError, RequestFailed, RpcRefusal):
-                socket = await self._dial(url)
-                if socket is None:
-                    await self._poll(node)
-                else:
-                    async with socket:
-                        await self._heads(node, socket)
-            await asyncio.sleep(RECONNECT_S)
-
-    async def _dial(self, url: str) -> aiohttp.ClientWebSocketResponse | None:
-        """Open a WebSocket, or return None if the node does not support it."""
-        assert self._session is not None
-        try:
-            return await self._session.ws_connect(
-                url, max_msg_size=MESSAGE_BYTES_MAX, compress=0
-            )
-        except aiohttp.ClientConnectorError:
-            # The node is down, which does not mean that it lacks WebSocket support.
-            raise
-        except aiohttp.ClientError:
-            return None
-
-    async def _poll(self, node: int) -> None:
-        """Poll a node for new blocks until an error occurs."""
-        self.connected.set()
-        while True:
-            number = int(await self._nodes.call(node, "eth_blockNumber"), 16)
-            self._note_reached(node, number)
-            if number > self.height:
-                head = await self._block(node, number)
-                await self._on_head(node, head, time.monotonic_ns())
-            await asyncio.sleep(self._nodes.poll_s(node))
-
-    async def _heads(self, node: int, socket: aiohttp.ClientWebSocketResponse) -> None:
-        request = {"jsonrpc": "2.0", "id": 1, "method": "eth_subscribe"}
-        await socket.send_str(
-            orjson.dumps({**request, "params": ["newHeads"]}).decode()
-        )
-        async for message in socket:
-            if message.type not in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
-                return
-            self._nodes.heard(node)
-            data = orjson.loads(message.data)
-            if data.get("id") == 1:
-                if "error" in data:
-                    await self._poll(node)
-                self.connected.set()
-            head = data.get("params", {}).get("result")
-            if isinstance(head, dict):
-                await self._on_head(node, head, time.monotonic_ns())
-
-    async def _on_head(self, node: int, head: dict[str, Any], seen_ns: int) -> None:
-        """Process every block up to the newly announced block `head`. Reads time out,
-        so that a hung node does not block the announcements of other nodes.
-        """
-        number = int(head["number"], 16)
-        self.shown = max(self.shown, number)
-        self._note_reached(node, number)
-        if number <= self.height:
-            return
-        if farther_s := self._nodes.farther_s(node):
-            # This node has a long round-trip time. Wait for a nearer node to announce
-            # the same block, because the nearer node can deliver the receipts faster.
-            await asyncio.sleep(farther_s)
-        while self.height < number:
-            async with self._lock:
-                if self.height >= number:
-                    return
-                height = max(self.height + 1, number - BLOCKS_BEHIND_MAX)
-                block, receipts = await self._read(node, head, height)
-                self.height, final_ns = height, time.monotonic_ns()
-                self._note(node, block, len(receipts), final_ns, seen_ns)
-            # Wake the waiting sessions outside the lock, so that the next block can be
-            # read meanwhile.
-            await self._tell(receipts, final_ns)
-
-    async def _read(
-        self, node: int, head: dict[str, Any], height: int
-    ) -> tuple[dict[str, Any], list[dict[str, Any]]]:
-        """Read a block and its receipts from a node. Raises TimeoutError if the node is
-        slow, unless it is the only node.
-        """
-        is_head = height == int(head["number"], 16)
-        alone = len(self._nodes.urls) == 1
-        try:
-            async with asyncio.timeout(None if alone else self._patience_s):
-                block = head if is_head else await self._block(node, height)
-                receipts = await self._receipts(node, block["number"])
-        except TimeoutError:
-            self._patience_s = min(2 * self._patience_s, HEAD_TIMEOUT_S_MAX)
-            raise
-        self._patience_s = HEAD_TIMEOUT_S
-        return block, receipts
-
-    async def _tell(self, receipts: Sequence[dict[str, Any]], final_ns: int) -> None:
-        """Resolve the futures of a block's transactions, all with the time `final_ns`.
-
-        Each future wakes a client session. Waking all sessions together would delay
-        other scheduled work, so this method yields to the event loop after every few
-        futures. It stops yielding after WAKE_TIME_MAX_NS. Without that limit, a busy
-        event loop with 100 iterations per second would cap the measured throughput at
-        300 orders/s.
-        """
-        for count, receipt in enumerate(receipts):
-            is_pause = count and not count % WOKEN_TOGETHER
-            if is_pause and time.monotonic_ns() < final_ns + WAKE_TIME_MAX_NS:
-                await asyncio.sleep(0)
-            self._resolve(receipt, final_ns)
-
-    async def _receipts(self, node: int, number: str) -> list[dict[str, Any]]:
-        """Return all receipts of a block, in one call if the node supports it."""
-        if node not in self._one_by_one:
-            try:
-                found = await self._nodes.call(node, "eth_getBlockReceipts", number)
-                return list(found or [])
-            except RpcRefusal as refusal:
-                if refusal.code != METHOD_NOT_FOUND:
-                    raise
-                self._one_by_one.add(node)
-        block = await self._block(node, int(number, 16))
-        method = "eth_getTransactionReceipt"
-        receipts = await self._nodes.batch(
-            node, [(method, (digest,)) for digest in block["transactions"]]
-        )
-        for receipt in receipts:
-            if isinstance(receipt, RpcRefusal):
-                raise receipt
-            if receipt is None:
-                raise RpcRefusal({"message": f"a receipt of block {number} is missing"})
-        return receipts
-
-    async def _block(self, node: int, height: int) -> dict[str, Any]:
-        block = await self._nodes.call(node, "eth_getBlockByNumber", hex(height), False)
-        if block is None:
-            raise RpcRefusal({"message": f"block {height} is missing"})
-        return dict(block)
-
-    def _resolve(self, receipt: dict[str, Any], final_ns: int) -> None:
-        self.shown = max(self.shown, int(receipt["blockNumber"], 16))
-        future = self._expected.get(receipt["transactionHash"])
-        if future is not None and not future.done():
-            future.set_result(
-                FinalTransaction(
-                    succeeded=receipt["status"] == "0x1",
-                    logs=receipt["logs"],
-                    block=int(receipt["blockNumber"], 16),
-                    final_ns=final_ns,
-                )
-            )
-
-    def _note(
-        self, node: int, block: dict[str, Any], count: int, final_ns: int, seen_ns: int
-    ) -> None:
-        self.blocks.append(
-            {
-                "number": int(block["number"], 16),
-                "hash": block["hash"],
-                "timestamp": int(block["timestamp"], 16),
-                "gas_used": int(block["gasUsed"], 16),
-                "transactions": count,
-                "node": node,
-                "seen_ns": seen_ns,
-                "final_ns": final_ns,
-            }
-        )

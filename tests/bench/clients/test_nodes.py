@@ -3,9 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from itertools import pairwise
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from aiohttp import web
@@ -17,7 +15,6 @@ from chandlery.bench.clients.nodes import (
     RETURNS_MAX,
     Nodes,
     RpcRefusal,
-    Watcher,
 )
 
 BUSY = {"jsonrpc": "2.0", "id": None, "error": {"code": -32005, "message": "busy"}}
@@ -203,115 +200,6 @@ async def test_nobody_asks_where_there_is_no_choice() -> None:
     health = Health(Nodes(["http://127.0.0.1:1"]))
     health.open()
     assert health._tasks == []
-
-
-# These tests follow a chain whose nodes are slow to return a block's receipts.
-
-FIRST_S = 0.01
-HEAD = {"number": "0x5", "hash": "0xaa", "timestamp": "0x1", "gasUsed": "0x0"}
-
-
-class Slow:
-    """Two fake nodes that never answer the first `silent` requests for receipts."""
-
-    urls = ("http://one", "http://two")
-
-    def __init__(self, silent: int) -> None:
-        self.silent = silent
-
-    def farther_s(self, node: int) -> float:
-        return 0.0
-
-    async def call(self, node: int, method: str, *params: Any) -> list[Any]:
-        assert method == "eth_getBlockReceipts"
-        if self.silent:
-            self.silent -= 1
-            await asyncio.Event().wait()
-        return []
-
-
-async def test_a_limit_that_strikes_is_doubled_until_a_block_was_told(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Otherwise a block that takes longer than the timeout would block the client
-    forever.
-    """
-    monkeypatch.setattr(rpc, "HEAD_TIMEOUT_S", FIRST_S)
-    found = Watcher(cast("Nodes", Slow(silent=3)))
-    found.height = 4
-    for strikes in range(3):
-        assert found._patience_s == FIRST_S * 2**strikes
-        with pytest.raises(TimeoutError):
-            await found._on_head(strikes % 2, HEAD, 0)
-        assert found.height == 4
-    await found._on_head(1, HEAD, 0)
-    assert found.height == 5
-    assert [block["number"] for block in found.blocks] == [5]
-    assert found._patience_s == FIRST_S
-
-
-class Full(Slow):
-    """Fake nodes whose blocks each hold fifty transactions."""
-
-    async def call(self, node: int, method: str, *params: Any) -> list[Any]:
-        told = {"blockNumber": params[0], "status": "0x1", "logs": []}
-        return [{**told, "transactionHash": hex(number)} for number in range(50)]
-
-
-async def woken_by_turn(turn_ns: int, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Return how many of a full block's clients wake in each event loop iteration, if
-    an iteration takes `turn_ns`.
-    """
-    woken = [0]  # running totals
-    clock = SimpleNamespace(monotonic_ns=lambda: len(woken) * turn_ns)
-    monkeypatch.setattr(rpc, "time", clock)
-    found = Watcher(cast("Nodes", Full(silent=0)))
-    found.height = 4
-    waiting = [found.expect(hex(number)) for number in range(50)]
-    telling = asyncio.create_task(found._on_head(0, HEAD, 0))
-    while not telling.done():
-        await asyncio.sleep(0)
-        woken.append(sum(future.done() for future in waiting))
-    (block,) = found.blocks
-    assert {future.result().final_ns for future in waiting} == {block["final_ns"]}
-    return [now - before for before, now in pairwise(woken)]
-
-
-async def test_a_full_block_leaves_the_generator_time_for_who_is_due(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    assert max(await woken_by_turn(1_000_000, monkeypatch)) <= rpc.WOKEN_TOGETHER
-
-
-async def test_a_slow_generator_does_not_limit_what_a_chain_sells(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    assert await woken_by_turn(50_000_000, monkeypatch) == [3, 3, 44]
-
-
-async def test_a_block_that_two_nodes_announce_is_read_once() -> None:
-    found = Watcher(cast("Nodes", Full(silent=0)))
-    found.height = 4
-    async with found._lock:
-        told = asyncio.gather(*(found._on_head(node, HEAD, 0) for node in range(2)))
-        await asyncio.sleep(0)
-    await told
-    assert [block["number"] for block in found.blocks] == [5]
-
-
-async def test_the_next_block_is_read_while_shoppers_of_the_last_are_woken(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(rpc, "time", SimpleNamespace(monotonic_ns=lambda: 0))
-    found = Watcher(cast("Nodes", Full(silent=0)))
-    found.height = 4
-    last = found.expect(hex(49))
-    heads = HEAD, HEAD, {**HEAD, "number": "0x6"}
-    told = asyncio.gather(*(found._on_head(0, head, 0) for head in heads))
-    await asyncio.sleep(0)
-    heights, is_woken = [block["number"] for block in found.blocks], last.done()
-    await told
-    assert (heights, is_woken) == ([5, 6], False)
 
 
 @pytest.mark.parametrize("client", ["aiohttp", "httptools"])

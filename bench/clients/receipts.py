@@ -1,0 +1,144 @@
+"""Reads a block's receipts from any node, with work that is linear in the block's size.
+
+One call of `eth_getBlockReceipts` is tried first. If the node lacks that method (geth
+before 1.13, GoQuorum) or refuses the block as too large, the receipts are fetched by
+hash. Only the transactions that the client awaits are fetched that way, so other users
+of the chain and other load generators cost nothing.
+
+Every result is kept as soon as it arrives. After a timeout or an error, the next read,
+from the same or another node, asks only for what is still missing.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from chandlery.bench.clients.nodes import BATCH_MAX, Nodes, RpcRefusal
+from chandlery.common.rpc_limits import PASSING
+
+METHOD_NOT_FOUND = -32601
+HEAD_TIMEOUT_S = 2.0
+"""Seconds without a result after which another node is tried. The limit doubles after
+every timeout, and stays at twice the longest wait that the last block needed.
+"""
+HEAD_TIMEOUT_S_MAX = 32.0
+CONCURRENT_REQUESTS_MAX = 4
+Receipt = dict[str, Any]
+
+
+@dataclass(slots=True)
+class _Partial:
+    """The parts of a block that have been read. `hashes` lists its transactions."""
+
+    height: int
+    header: dict[str, Any] | None
+    hashes: list[str] | None = None
+    receipts: dict[str, Receipt] = field(default_factory=dict)
+    is_by_hash: bool = False
+
+
+class BlockReader:
+    """Reads one block at a time. `is_awaited` tells whether the client needs the
+    receipt for a transaction hash.
+    """
+
+    def __init__(self, nodes: Nodes, is_awaited: Callable[[str], bool]) -> None:
+        self._nodes = nodes
+        self._is_awaited = is_awaited
+        self._lacks_block_receipts: set[int] = set()
+        self._block = _Partial(-1, None)
+        self._timeout = asyncio.timeout(None)
+        self._progress_s = self._longest_wait_s = 0.0
+        self.timeout_s = HEAD_TIMEOUT_S
+
+    async def read(
+        self, node: int, height: int, header: dict[str, Any] | None = None
+    ) -> tuple[dict[str, Any], list[Receipt], int]:
+        """Return a block's header, at least its awaited receipts, and its number of
+        transactions. Raises RequestFailed or RpcRefusal, and TimeoutError if the node
+        stops answering and is not the only one.
+        """
+        if self._block.height != height:
+            self._block, self._longest_wait_s = _Partial(height, header), 0.0
+        block, self._progress_s = self._block, time.monotonic()
+        try:
+            async with asyncio.timeout(None) as self._timeout:
+                self._note_progress()
+                header = block.header or await self._read_header(node)
+                receipts = await self._read_at_once(node)
+                if receipts is None:
+                    receipts = await self._read_by_hash(node)
+        except TimeoutError:
+            self.timeout_s = min(2 * self.timeout_s, HEAD_TIMEOUT_S_MAX)
+            raise
+        needed_s = min(2 * self._longest_wait_s, HEAD_TIMEOUT_S_MAX)
+        self.timeout_s = max(HEAD_TIMEOUT_S, needed_s)
+        return header, receipts, len(block.hashes or receipts)
+
+    def _note_progress(self) -> None:
+        now_s = time.monotonic()
+        self._longest_wait_s = max(self._longest_wait_s, now_s - self._progress_s)
+        self._progress_s = now_s
+        if len(self._nodes.urls) > 1 and not self._timeout.expired():
+            self._timeout.reschedule(asyncio.get_running_loop().time() + self.timeout_s)
+
+    async def _read_header(self, node: int) -> dict[str, Any]:
+        block, method = self._block, "eth_getBlockByNumber"
+        found = await self._nodes.call(node, method, hex(block.height), False)
+        if found is None:
+            raise RpcRefusal({"message": f"block {block.height} is missing"})
+        self._note_progress()
+        block.header, block.hashes = dict(found), list(found["transactions"])
+        return block.header
+
+    async def _read_at_once(self, node: int) -> list[Receipt] | None:
+        """Return all receipts from one call, or None if they must be read by hash."""
+        block = self._block
+        if block.is_by_hash or node in self._lacks_block_receipts:
+            return None
+        try:
+            method = "eth_getBlockReceipts"
+            found = await self._nodes.call(node, method, hex(block.height))
+        except RpcRefusal as refusal:
+            if refusal.limit in PASSING:
+                raise
+            # Proxies refuse an unknown method with many other codes. Such a node costs
+            # one refused call per block, like one whose blocks exceed its size limit.
+            if refusal.code == METHOD_NOT_FOUND:
+                self._lacks_block_receipts.add(node)
+            return None
+        self._note_progress()
+        # A node behind a load balancer may not have the block yet, and answers null.
+        return found if isinstance(found, list) else None
+
+    async def _read_by_hash(self, node: int) -> list[Receipt]:
+        block = self._block
+        if block.hashes is None:
+            await self._read_header(node)
+        block.is_by_hash = True
+        wanted = [*filter(self._is_awaited, block.hashes or ())]
+        missing = [digest for digest in wanted if digest not in block.receipts]
+        starts = iter(range(0, len(missing), BATCH_MAX))
+
+        async def fetch() -> None:
+            for start in starts:
+                part = missing[start : start + BATCH_MAX]
+                calls = [("eth_getTransactionReceipt", (digest,)) for digest in part]
+                await self._nodes.stream(node, calls, self._keep)
+
+        # One failed request does not cancel the others, whose results are still useful.
+        fetching = (fetch() for _ in range(CONCURRENT_REQUESTS_MAX))
+        for outcome in await asyncio.gather(*fetching, return_exceptions=True):
+            if outcome is not None:
+                raise outcome
+        with suppress(KeyError):
+            return [block.receipts[digest] for digest in wanted]
+        raise RpcRefusal({"message": f"a receipt of block {block.height} is missing"})
+
+    def _keep(self, receipt: Receipt | None) -> None:
+        if receipt is not None:
+            self._block.receipts[receipt["transactionHash"]] = receipt
+            self._note_progress()

@@ -1,0 +1,337 @@
+"""Watches a chain for new blocks, and reports when transactions become final.
+
+The watcher subscribes to new blocks at every node over WebSocket. It uses the first
+announcement of each block, and reads the transactions' outcomes from the block's
+receipts. Blocks are assumed to be final, so a chain that can reorganise needs another
+adapter. Each watched transaction has a future that any number of attempts may await.
+
+A node is polled instead if it has no subscriptions, or no WebSocket at its HTTP address
+(geth uses another port). Polling adds at most HEIGHT_POLL_S to the latency, or more
+under a rate limit.
+
+Announcements are noted while earlier blocks are still being read. The time from a
+block's first announcement until its receipts are read is the watcher's lag. It is part
+of every measured latency, so it is recorded for the validity checks.
+"""
+
+import asyncio
+import time
+from collections import Counter, deque
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import aiohttp
+import orjson
+
+from chandlery.bench.clients.http import RequestFailed
+from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.clients.receipts import BlockReader
+from chandlery.bench.errors import BenchError
+
+OBSERVER_LAGS = "observer_lags_ms"
+"""The key of the observation that lists [lag in ms, number of own transactions]."""
+RECONNECT_S = 0.5
+FIRST_NODE_TIMEOUT_S = 30.0
+MESSAGE_BYTES_MAX = 8 << 20
+BLOCKS_BEHIND_MAX = 10_000
+HEADS_KEPT_MAX = 64  # Older headers are fetched again when their turn comes.
+# When a block arrives, wake this many waiting client sessions per event loop iteration.
+# Resuming a session takes a few tenths of a millisecond.
+WOKEN_TOGETHER = 3
+# Time limit for waking client sessions gradually after their block arrives. The
+# remaining sessions are then woken together, because on a busy chain the next block is
+# already due.
+WAKE_TIME_MAX_NS = 100_000_000
+LAG_STEP_MS = 10  # the resolution of the recorded lag
+
+
+@dataclass(frozen=True, slots=True)
+class FinalTransaction:
+    """A transaction in a final block. `final_ns` is the monotonic time at which the
+    client received its receipt.
+    """
+
+    succeeded: bool
+    logs: list[dict[str, Any]]
+    block: int
+    final_ns: int
+
+
+class Watcher:
+    """Watches all nodes for new blocks, and resolves a future when an expected
+    transaction becomes final.
+    """
+
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+        self._expected: dict[str, asyncio.Future[FinalTransaction]] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+        self._session: aiohttp.ClientSession | None = None
+        self._lock = asyncio.Lock()
+        self._reader = BlockReader(nodes, self._is_awaited)
+        self._heads: list[deque[dict[str, Any]]] = [
+            deque(maxlen=HEADS_KEPT_MAX) for _ in nodes.urls
+        ]
+        self._has_heads = [asyncio.Event() for _ in nodes.urls]
+        self._announced: deque[tuple[int, int]] = deque()
+        """Each new highest block number that is not read yet, and when it was seen."""
+        self._lags_ms: Counter[int] = Counter()
+        self.height = -1
+        # The highest block number announced by any node, even if its receipts are not
+        # read yet.
+        self.shown = -1
+        self.reached = [-1] * len(nodes.urls)
+        """The highest block number that each node is known to have."""
+        self.opened_at = 0
+        self.blocks: list[dict[str, Any]] = []
+        self.connected = asyncio.Event()
+
+    async def open(self) -> None:
+        """Start watching for blocks, and return once at least one node is connected."""
+        self.height = int(await self._nodes.anywhere("eth_blockNumber"), 16)
+        self.opened_at = self.height
+        self._session = aiohttp.ClientSession()
+        self._tasks = [
+            asyncio.create_task(work(node))
+            for node in range(len(self._nodes.urls))
+            for work in (self._follow, self._read_announced)
+        ]
+        try:
+            async with asyncio.timeout(FIRST_NODE_TIMEOUT_S):
+                await self.connected.wait()
+        except TimeoutError:
+            await self.close()
+            raise BenchError(
+                f"no node lets a client follow it within {FIRST_NODE_TIMEOUT_S:g} s"
+            ) from None
+
+    async def close(self) -> None:
+        """Stop watching for blocks, and cancel the pending futures."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._session is not None:
+            await self._session.close()
+        for future in self._expected.values():
+            future.cancel()
+
+    def expect(self, digest: str) -> asyncio.Future[FinalTransaction]:
+        """Return the future for a transaction's receipt, creating it on first use."""
+        future = self._expected.get(digest)
+        if future is None:
+            future = asyncio.get_running_loop().create_future()
+            self._expected[digest] = future
+        return future
+
+    def forget(self, digest: str) -> None:
+        """Drop a transaction's future and receipt once they are no longer needed."""
+        self._expected.pop(digest, None)
+
+    def reset(self) -> None:
+        """Discard what was observed so far, because the measured load begins."""
+        self.blocks.clear()
+        self._lags_ms.clear()
+
+    def observations(self) -> list[dict[str, Any]]:
+        """Return one line per block, and a histogram of the watcher's lag. If blocks
+        are unread, every awaited transaction counts with the age of the oldest.
+        """
+        lags_ms = self._lags_ms.copy()
+        if self._announced:
+            lag_ms = _lag_ms(self._announced[0][1], time.monotonic_ns())
+            lags_ms[lag_ms] += sum(map(self._is_awaited, self._expected))
+        histogram = [[lag, count] for lag, count in sorted(lags_ms.items()) if count]
+        return [*self.blocks, {OBSERVER_LAGS: histogram}]
+
+    def _is_awaited(self, digest: str) -> bool:
+        future = self._expected.get(digest)
+        return future is not None and not future.done()
+
+    async def look_up(self, node: int, digest: str) -> bool:
+        """Ask a node for a transaction's receipt, in case its block was missed. Return
+        True if the transaction is final.
+        """
+        receipt = await self._nodes.call(node, "eth_getTransactionReceipt", digest)
+        if receipt is None:
+            return False
+        self._note_reached(node, int(receipt["blockNumber"], 16))
+        self._resolve(receipt, time.monotonic_ns())
+        return True
+
+    def _note_reached(self, node: int, number: int) -> None:
+        self.reached[node] = max(self.reached[node], number)
+
+    async def _follow(self, node: int) -> None:
+        """Watch one node for new blocks, and reconnect after failures."""
+        url = self._nodes.urls[node].replace("http", "ws", 1)
+        while True:
+            with suppress(aiohttp.ClientError, OSError, RequestFailed, RpcRefusal):
+                socket = await self._dial(url)
+                if socket is None:
+                    await self._poll(node)
+                else:
+                    async with socket:
+                        await self._subscribe(node, socket)
+            await asyncio.sleep(RECONNECT_S)
+
+    async def _dial(self, url: str) -> aiohttp.ClientWebSocketResponse | None:
+        """Open a WebSocket, or return None if the node does not support it."""
+        assert self._session is not None
+        try:
+            return await self._session.ws_connect(
+                url, max_msg_size=MESSAGE_BYTES_MAX, compress=0
+            )
+        except aiohttp.ClientConnectorError:
+            # The node is down, which does not mean that it lacks WebSocket support.
+            raise
+        except aiohttp.ClientError:
+            return None
+
+    async def _poll(self, node: int) -> None:
+        """Poll a node for new blocks until an error occurs."""
+        self.connected.set()
+        while True:
+            number = await self._nodes.call(node, "eth_blockNumber")
+            self._announce(node, {"number": number})
+            await asyncio.sleep(self._nodes.poll_s(node))
+
+    async def _subscribe(
+        self, node: int, socket: aiohttp.ClientWebSocketResponse
+    ) -> None:
+        request = {"jsonrpc": "2.0", "id": 1, "method": "eth_subscribe"}
+        await socket.send_str(
+            orjson.dumps({**request, "params": ["newHeads"]}).decode()
+        )
+        async for message in socket:
+            if message.type not in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.BINARY):
+                return
+            self._nodes.heard(node)
+            data = orjson.loads(message.data)
+            if data.get("id") == 1:
+                if "error" in data:
+                    await self._poll(node)
+                self.connected.set()
+            head = data.get("params", {}).get("result")
+            if isinstance(head, dict):
+                self._announce(node, head)
+
+    def _announce(self, node: int, head: dict[str, Any]) -> None:
+        """Note that a node has a block. A polled `head` holds only the number."""
+        number, heads = int(head["number"], 16), self._heads[node]
+        self.shown = max(self.shown, number)
+        self._note_reached(node, number)
+        if number <= self.height or (heads and heads[-1] == head):
+            return
+        if not self._announced or number > self._announced[-1][0]:
+            self._announced.append((number, time.monotonic_ns()))
+        heads.append(head)
+        self._has_heads[node].set()
+
+    async def _read_announced(self, node: int) -> None:
+        """Read the blocks that one node announces, and try again after failures."""
+        heads = self._heads[node]
+        while True:
+            self._has_heads[node].clear()
+            if not heads:
+                await self._has_heads[node].wait()
+            head = heads[0]
+            try:
+                await self._read_up_to(node, head)
+            except (OSError, RequestFailed, RpcRefusal):
+                await self._until_responsive(node)
+                continue
+            if heads[0] is head:
+                heads.popleft()
+
+    async def _until_responsive(self, node: int) -> None:
+        """Wait until a node answers again. Reading from a hung node would hold the lock
+        and delay the other nodes.
+        """
+        while True:
+            await asyncio.sleep(RECONNECT_S)
+            with suppress(OSError, RequestFailed, RpcRefusal):
+                async with asyncio.timeout(self._reader.timeout_s):
+                    await self._nodes.call(node, "eth_blockNumber")
+                return
+
+    async def _read_up_to(self, node: int, head: dict[str, Any]) -> None:
+        """Process every block up to the announced block `head`. Raises TimeoutError if
+        the node hangs, so that another node can continue.
+        """
+        number = int(head["number"], 16)
+        if number > self.height and (farther_s := self._nodes.farther_s(node)):
+            # This node has a long round-trip time. Wait for a nearer node to announce
+            # the same block, because the nearer node can deliver the receipts faster.
+            await asyncio.sleep(farther_s)
+        while self.height < number:
+            async with self._lock:
+                if self.height >= number:
+                    return
+                height = max(self.height + 1, number - BLOCKS_BEHIND_MAX)
+                header = head if height == number and "hash" in head else None
+                block, receipts, count = await self._reader.read(node, height, header)
+                self.height, final_ns = height, time.monotonic_ns()
+                seen_ns = self._first_seen_ns(height)
+                own = sum(self._is_awaited(r["transactionHash"]) for r in receipts)
+                self._lags_ms[_lag_ms(seen_ns, final_ns)] += own
+                self._note(node, block, count, final_ns, seen_ns)
+            # Wake the waiting sessions outside the lock, so that another node's task
+            # can read the next block meanwhile.
+            await self._tell(receipts, final_ns)
+
+    def _first_seen_ns(self, height: int) -> int:
+        """Return when the block that was just read was first known to exist."""
+        seen_ns = self._announced[0][1]
+        while self._announced and self._announced[0][0] <= height:
+            seen_ns = self._announced.popleft()[1]
+        return seen_ns
+
+    async def _tell(self, receipts: Sequence[dict[str, Any]], final_ns: int) -> None:
+        """Resolve the futures of a block's transactions, all with the time `final_ns`.
+
+        Each future wakes a client session. Waking all sessions together would delay
+        other scheduled work, so this method yields to the event loop after every few
+        futures. It stops yielding after WAKE_TIME_MAX_NS. Without that limit, a busy
+        event loop with 100 iterations per second would cap the measured throughput at
+        300 orders/s.
+        """
+        for count, receipt in enumerate(receipts):
+            is_pause = count and not count % WOKEN_TOGETHER
+            if is_pause and time.monotonic_ns() < final_ns + WAKE_TIME_MAX_NS:
+                await asyncio.sleep(0)
+            self._resolve(receipt, final_ns)
+
+    def _resolve(self, receipt: dict[str, Any], final_ns: int) -> None:
+        self.shown = max(self.shown, int(receipt["blockNumber"], 16))
+        future = self._expected.get(receipt["transactionHash"])
+        if future is not None and not future.done():
+            future.set_result(
+                FinalTransaction(
+                    succeeded=receipt["status"] == "0x1",
+                    logs=receipt["logs"],
+                    block=int(receipt["blockNumber"], 16),
+                    final_ns=final_ns,
+                )
+            )
+
+    def _note(
+        self, node: int, block: dict[str, Any], count: int, final_ns: int, seen_ns: int
+    ) -> None:
+        self.blocks.append(
+            {
+                "number": int(block["number"], 16),
+                "hash": block["hash"],
+                "timestamp": int(block["timestamp"], 16),
+                "gas_used": int(block["gasUsed"], 16),
+                "transactions": count,
+                "node": node,
+                "seen_ns": seen_ns,
+                "final_ns": final_ns,
+            }
+        )
+
+
+def _lag_ms(seen_ns: int, read_ns: int) -> int:
+    return (read_ns - seen_ns) // (LAG_STEP_MS * 1_000_000) * LAG_STEP_MS

@@ -1,0 +1,269 @@
+"""Tests of the block watcher, which count its requests to fake nodes."""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from itertools import pairwise
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from chandlery.bench.clients import receipts, watcher
+from chandlery.bench.clients.http import Reply
+from chandlery.bench.clients.nodes import BATCH_MAX, Nodes
+from chandlery.bench.clients.receipts import CONCURRENT_REQUESTS_MAX, BlockReader
+from chandlery.bench.clients.watcher import OBSERVER_LAGS, Watcher
+
+HEAD = {"number": "0x5", "hash": "0xaa", "timestamp": "0x1", "gasUsed": "0x0"}
+RECEIPT, BLOCK_RECEIPTS = "eth_getTransactionReceipt", "eth_getBlockReceipts"
+NOT_FOUND = {"error": {"code": -32601, "message": "the method does not exist"}}
+DEADLINE_S = 60
+
+
+class OldNodes:
+    """Fake nodes without `eth_getBlockReceipts`, whose blocks each hold `size`
+    transactions. Every `hang_every`-th request for receipts is never answered, and
+    every `throttle_every`-th receipt is refused.
+    """
+
+    def __init__(self, size: int, batch_max: int = 1000, **faults: int) -> None:
+        self.size, self.batch_max, self.faults = size, batch_max, faults
+        self.height = 4
+        self.block_receipts: dict[str, Any] = NOT_FOUND
+        self.calls: Counter[str] = Counter()
+        self.served: Counter[str] = Counter()
+        self.receipt_requests = self.hangs = 0
+        self.is_open = asyncio.Event()
+        self.is_open.set()
+
+    def client(self, count: int = 2) -> Nodes:
+        nodes = Nodes([f"http://node{number}" for number in range(count)]).patient()
+        nodes._http = cast("Any", self)
+        return nodes
+
+    def hashes(self, height: int) -> list[str]:
+        return [f"{hex(height)}/{number}" for number in range(self.size)]
+
+    def _is_due(self, fault: str, count: int) -> bool:
+        return fault in self.faults and count % self.faults[fault] == 0
+
+    async def request(self, _: str, __: str, body: Any) -> Reply:
+        calls = body if isinstance(body, list) else [body]
+        self.calls.update(call["method"] for call in calls)
+        if len(calls) > self.batch_max:
+            return Reply(200, {"error": {"code": -1, "message": "batch too large"}}, {})
+        if calls[0]["method"] == RECEIPT:
+            self.receipt_requests += 1
+            if self._is_due("hang_every", self.receipt_requests):
+                self.hangs += 1
+                await asyncio.Event().wait()
+            await self.is_open.wait()
+        answers = [{"id": call["id"], **self._answer(call)} for call in calls]
+        return Reply(200, answers if isinstance(body, list) else answers[0], {})
+
+    def _answer(self, call: dict[str, Any]) -> dict[str, Any]:
+        if call["method"] == "eth_blockNumber":
+            return {"result": hex(self.height)}
+        if call["method"] == BLOCK_RECEIPTS:
+            return self.block_receipts
+        key = call["params"][0]
+        if call["method"] == "eth_getBlockByNumber":
+            hashes = self.hashes(int(key, 16))
+            return {"result": {**HEAD, "number": key, "transactions": hashes}}
+        self.calls["attempts"] += 1
+        if self._is_due("throttle_every", self.calls["attempts"]):
+            return {"error": {"code": -32005, "message": "rate limit exceeded"}}
+        self.served[key] += 1
+        found = {"blockNumber": key.partition("/")[0], "status": "0x1", "logs": []}
+        return {"result": {**found, "transactionHash": key}}
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(receipts, "HEAD_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(receipts, "HEAD_TIMEOUT_S_MAX", 0.04)
+    monkeypatch.setattr(watcher, "RECONNECT_S", 0.001)
+    monkeypatch.setattr("chandlery.common.rpc_limits.FIRST_WAIT_S", 0.001)
+
+
+@asynccontextmanager
+async def watching(nodes: Nodes) -> AsyncIterator[Watcher]:
+    """Yield a watcher that polls the fake nodes."""
+
+    async def no_websocket(url: str) -> None:
+        return None
+
+    found = Watcher(nodes)
+    cast("Any", found)._dial = no_websocket
+    async with asyncio.timeout(DEADLINE_S):
+        await found.open()
+        try:
+            yield found
+        finally:
+            await found.close()
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():  # noqa: ASYNC110 - the watcher has no event for this
+        await asyncio.sleep(0.001)
+
+
+async def observe(chain: OldNodes, own: int | None = None) -> Watcher:
+    """Watch one block, until the first `own` of its transactions are final."""
+    async with watching(chain.client()) as found:
+        finals = [found.expect(digest) for digest in chain.hashes(5)[:own]]
+        chain.height = 5
+        assert all(final.succeeded for final in await asyncio.gather(*finals))
+    return found
+
+
+@pytest.mark.parametrize("size", [100, 1600])
+@pytest.mark.parametrize(
+    "limits",
+    [{}, {"batch_max": 7}, {"hang_every": 3}, {"throttle_every": 9, "hang_every": 7}],
+    ids=str,
+)
+async def test_each_receipt_is_served_once_whatever_the_limits(
+    size: int, limits: dict[str, int]
+) -> None:
+    chain = OldNodes(size, **limits)
+    await observe(chain)
+    assert chain.served == Counter(chain.hashes(5))
+    assert (chain.calls["eth_getBlockByNumber"], chain.calls[BLOCK_RECEIPTS]) == (1, 1)
+    # Only refused and unanswered calls are sent again. Finding the batch limit takes a
+    # bounded number of refused batches.
+    searching = 3 * BATCH_MAX * CONCURRENT_REQUESTS_MAX * ("batch_max" in limits)
+    again = chain.hangs * BATCH_MAX + chain.calls["attempts"] - size + searching
+    assert chain.calls[RECEIPT] <= size + again <= 3 * size + searching
+
+
+async def test_receipts_of_other_users_are_not_fetched() -> None:
+    chain = OldNodes(1000)
+    found = await observe(chain, own=3)
+    assert chain.calls[RECEIPT] == 3
+    assert [block["transactions"] for block in found.blocks] == [1000]
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        {"result": None},
+        {"error": {"code": -32003, "message": "response too large"}},
+        {"error": {"code": -32600, "message": "Unsupported method"}},
+    ],
+    ids=str,
+)
+async def test_receipts_are_read_by_hash_if_the_block_call_gives_none(
+    answer: dict[str, Any],
+) -> None:
+    chain = OldNodes(50)
+    chain.block_receipts = answer
+    await observe(chain)
+    assert (chain.calls[BLOCK_RECEIPTS], chain.calls[RECEIPT]) == (1, 50)
+
+
+async def test_the_timeout_doubles_until_a_node_answers() -> None:
+    chain = OldNodes(1, hang_every=1)
+    reader = BlockReader(chain.client(), bool)
+    for expected_s in (0.02, 0.04, 0.04):
+        with pytest.raises(TimeoutError):
+            await reader.read(0, 5)
+        assert reader.timeout_s == expected_s
+    chain.faults.clear()
+    assert len((await reader.read(1, 5))[1]) == 1
+
+
+async def test_the_lag_counts_from_each_announcement_while_a_read_is_stuck(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = SimpleNamespace(monotonic_ns=lambda: now_s * 10**9)
+    monkeypatch.setattr(watcher, "time", clock)
+    chain, now_s = OldNodes(10), 0
+    chain.is_open.clear()
+    async with watching(chain.client(1)) as found:
+        finals = [found.expect(digest) for n in (5, 6) for digest in chain.hashes(n)]
+        for chain.height in (5, 6):
+            await until(lambda: found.shown == chain.height)
+            now_s += 3
+        assert found.observations() == [{OBSERVER_LAGS: [[6000, 20]]}]
+        chain.is_open.set()
+        await asyncio.gather(*finals)
+        assert found.observations()[-1] == {OBSERVER_LAGS: [[3000, 10], [6000, 10]]}
+        found.reset()
+        assert found.observations() == [{OBSERVER_LAGS: []}]
+
+
+def announced(found: Watcher, node: int, head: dict[str, Any]) -> Awaitable[None]:
+    found._announce(node, head)
+    return found._read_up_to(node, head)
+
+
+class Full:
+    """Fake nodes whose blocks each hold fifty transactions."""
+
+    urls = ("http://one", "http://two")
+
+    def farther_s(self, node: int) -> float:
+        return 0.0
+
+    async def call(self, node: int, method: str, *params: Any) -> list[Any]:
+        told = {"blockNumber": params[0], "status": "0x1", "logs": []}
+        return [{**told, "transactionHash": hex(number)} for number in range(50)]
+
+
+async def woken_by_turn(turn_ns: int, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return how many of a full block's clients wake in each event loop iteration, if
+    an iteration takes `turn_ns`.
+    """
+    woken = [0]  # running totals
+    clock = SimpleNamespace(monotonic_ns=lambda: len(woken) * turn_ns)
+    monkeypatch.setattr(watcher, "time", clock)
+    found = Watcher(cast("Nodes", Full()))
+    found.height = 4
+    waiting = [found.expect(hex(number)) for number in range(50)]
+    telling = asyncio.ensure_future(announced(found, 0, HEAD))
+    while not telling.done():
+        await asyncio.sleep(0)
+        woken.append(sum(future.done() for future in waiting))
+    (block,) = found.blocks
+    assert {future.result().final_ns for future in waiting} == {block["final_ns"]}
+    return [now - before for before, now in pairwise(woken)]
+
+
+async def test_a_full_block_leaves_the_generator_time_for_who_is_due(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert max(await woken_by_turn(1_000_000, monkeypatch)) <= watcher.WOKEN_TOGETHER
+
+
+async def test_a_slow_generator_does_not_limit_what_a_chain_sells(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert await woken_by_turn(50_000_000, monkeypatch) == [3, 3, 44]
+
+
+async def test_a_block_that_two_nodes_announce_is_read_once() -> None:
+    found = Watcher(cast("Nodes", Full()))
+    found.height = 4
+    async with found._lock:
+        told = asyncio.gather(*(announced(found, node, HEAD) for node in range(2)))
+        await asyncio.sleep(0)
+    await told
+    assert [block["number"] for block in found.blocks] == [5]
+
+
+async def test_the_next_block_is_read_while_shoppers_of_the_last_are_woken(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watcher, "time", SimpleNamespace(monotonic_ns=lambda: 0))
+    found = Watcher(cast("Nodes", Full()))
+    found.height = 4
+    last = found.expect(hex(49))
+    heads = HEAD, HEAD, {**HEAD, "number": "0x6"}
+    told = asyncio.gather(*(announced(found, 0, head) for head in heads))
+    await asyncio.sleep(0)
+    heights, is_woken = [block["number"] for block in found.blocks], last.done()
+    await told
+    assert (heights, is_woken) == ([5, 6], False)
