@@ -178,6 +178,11 @@ def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:
         metavar="DIR",
         help="also fail if the results are worse than those of this earlier run",
     )
+    gate.add_argument(
+        "--allow-unaudited",
+        action="store_true",
+        help="pass although the workload has no read-back, so losses are unknown",
+    )
     gate.add_argument("--json", action="store_true", help="print one JSON document")
     gate.set_defaults(run=_by("commands.runs", "gate"))
     page = commands.add_parser(

@@ -14,13 +14,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from chandlery.bench.analysis.failover import experiments_of
-from chandlery.bench.analysis.run import (
-    BY_NAME,
-    RunResult,
-    TargetResult,
-    read_run,
-    values_of,
-)
+from chandlery.bench.analysis.metrics import BY_NAME, values_of
+from chandlery.bench.analysis.run import RunResult, TargetResult, read_run
 from chandlery.bench.report.answer import plain_name
 from chandlery.bench.report.headline import (
     FAULT_NAMES,

@@ -30,7 +30,8 @@ from enum import Enum, IntEnum, StrEnum
 from statistics import median
 
 from chandlery.bench.analysis.faults import FaultTimeline
-from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult, values_of
+from chandlery.bench.analysis.metrics import BY_NAME, values_of
+from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import TRIALS_MIN, Finding, compare
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import PLACE, Descriptor

@@ -6,10 +6,11 @@
 A fault is observed from its injection until the next fault or the end of the load.
 Faults that begin together share one observation, and so have the same impact.
 
-A buyer is a client session that intends to order, even if it already fails to read the
-catalogue. A buyer is blocked if it gets no order, or if any step up to and including
-the order misses the SLO. Each buyer is attributed to one fault: the last fault injected
-before the buyer's wait ended or exceeded the SLO.
+"Order" stands for any counted operation of the workload. A buyer is a client session
+that intends to order, even if it already fails at an earlier step. A buyer is blocked
+if it gets no order, or if any step up to and including the order misses the SLO. Each
+buyer is attributed to one fault: the last fault injected before the buyer's wait ended
+or exceeded the SLO.
 """
 
 import dataclasses
@@ -22,7 +23,6 @@ from heapq import nlargest
 from statistics import median
 from typing import Any
 
-from chandlery.bench.analysis.outage import ORDER as ORDER
 from chandlery.bench.analysis.outage import RECOVERED_S as RECOVERED_S
 from chandlery.bench.analysis.outage import (
     OutageFigures,
@@ -40,6 +40,9 @@ from chandlery.bench.analysis.statistics import (
     recovery,
     window_width_s,
     worst_share,
+)
+from chandlery.bench.analysis.terms import (
+    has_counted,
 )
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.samples import NS_PER_MS, NS_PER_S, Record
@@ -126,10 +129,13 @@ def _outages(
     """Return the outage of each fault. `faults_s` holds their sorted times."""
     limit_s = scenario.objective.order_latency_ms / 1000
     steps = {kind.name: kind.steps for kind in scenario.sessions}
+    measured = scenario.workload.counted
     waits: list[list[Wait]] = [[] for _ in faults_s]
     for record in records if faults_s else ():
         steps_left = steps.get(record.visit, ())[record.step :]
-        wait = buyer_wait(wait_of(record), record.operation, steps_left, limit_s)
+        wait = buyer_wait(
+            wait_of(record), record.operation, steps_left, limit_s, measured
+        )
         if wait is not None and not record.is_cut_short:
             decided_s = min(wait.end_s, wait.start_s + limit_s)
             waits[max(0, bisect_right(faults_s, decided_s) - 1)].append(wait)
@@ -141,7 +147,8 @@ def _outages(
 
 def _buyers(records: Sequence[Record], scenario: Scenario) -> list[_Buyer]:
     """Return one `_Buyer` for every client session that intended to order."""
-    buying = {kind.name for kind in scenario.sessions if ORDER in kind.steps}
+    workload = scenario.workload
+    buying = {k.name for k in scenario.sessions if has_counted(workload, k.steps)}
     found = []
     # Operations that came before the order and missed the SLO, by session number.
     delayed: dict[int, Record] = {}
@@ -149,7 +156,7 @@ def _buyers(records: Sequence[Record], scenario: Scenario) -> list[_Buyer]:
         if record.is_cut_short:
             continue
         is_ok = record.outcome == "ok"
-        if record.operation == ORDER:
+        if record.operation in workload.counted:
             late = delayed.pop(record.session, record)
             waited = late if is_ok and late.latency_ns > record.latency_ns else record
             found.append(_Buyer(waited.intended_ns, waited.final_ns, is_ok))
@@ -167,7 +174,7 @@ def _comes_before_order(record: Record, scenario: Scenario, buying: set[str]) ->
     if record.visit not in buying:
         return False
     (steps,) = (k.steps for k in scenario.sessions if k.name == record.visit)
-    return ORDER in steps[record.step :]
+    return has_counted(scenario.workload, steps[record.step :])
 
 
 def _impact(
@@ -243,7 +250,7 @@ class FaultTimeline:
     sells_again: bool | None = None
     """Whether any of the last order requests succeeded.
 
-    Catalogue reads are ignored, because they can succeed while ordering is still
+    Other operations are ignored, because reads can succeed while writing is still
     impossible.
     """
     orders_lost: int | None = None
@@ -279,7 +286,7 @@ def fault_timelines(
     losses = Counter(
         moments_s[min(bisect_left(moments_s, r.sent_ns / 1e9), len(moments_s) - 1)]
         for r in (raw.records if lost and moments_s else ())
-        if r.operation == ORDER and r.reference in (lost or ())
+        if r.operation in scenario.workload.audited and r.reference in (lost or ())
     )
     return [
         course
@@ -339,11 +346,8 @@ def _course(
     for record in after:
         served = record.outcome == "ok" and visits.get(record.session, True)
         visits[record.session] = served
-    orders_ms = [
-        record.latency_ns / 1e6
-        for record in after
-        if record.operation == "place_order" and record.outcome != "failed"
-    ]
+    orders = [r for r in after if r.operation in scenario.workload.counted]
+    orders_ms = [r.latency_ns / 1e6 for r in orders if r.outcome != "failed"]
     return FaultTimeline(
         kind=events[0]["fault"],
         component=events[0]["component"],
@@ -362,12 +366,12 @@ def _course(
         shoppers=len(visits),
         shoppers_served=sum(visits.values()),
         slowest_order_ms=max(orders_ms, default=None),
-        sells_again=_sells_at_the_end(after),
+        sells_again=_sells_at_the_end(orders),
     )
 
 
-def _sells_at_the_end(records: Sequence[Record]) -> bool | None:
-    requests = samples_of([record for record in records if record.operation == ORDER])
+def _sells_at_the_end(orders: Sequence[Record]) -> bool | None:
+    requests = samples_of(orders)
     last = nlargest(LAST_REQUESTS, requests, key=lambda request: request.at_ns)
     return any(request.ok for request in last) if last else None
 

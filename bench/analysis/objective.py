@@ -1,14 +1,15 @@
 """Judges whether a load met the SLO, and groups failed operations by reason.
 
-Two rules apply, both to orders and to whole client sessions:
+Two rules apply, both to the workload's counted operations ("orders") and to whole
+client sessions:
 
 - At least the fraction `success_share` succeeded. An order succeeds if it is
   acknowledged, and a session succeeds if every step does.
 - The latency at `order_quantile` is within the limit. For a session, the latency of its
   slowest step counts.
 
-Orders alone would mislead: in a stalled shop most customers never get past the
-catalogue, and the few orders that are placed look fast.
+Orders alone would mislead: on a stalled target most sessions never get past their first
+read, and the few orders that are placed look fast.
 
 Operations are ignored if the load generator itself affected them, because it stalled or
 ran out of file descriptors or ports. If most operations are ignored, there is no
@@ -25,9 +26,15 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from chandlery.bench.analysis.statistics import rank_quantile_ms
+from chandlery.bench.analysis.terms import (
+    printable,
+    terms_of,
+)
 from chandlery.bench.results.history import chosen
 from chandlery.bench.results.samples import NS_PER_S, Record
+from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import Objective
+from chandlery.bench.workload.shop import SHOP
 
 OWN_ERRORS = {
     os.strerror(code).lower(): os.strerror(code).lower()
@@ -101,7 +108,7 @@ def reason_of(record: Record) -> str:
             return found.expand(words)
     # Mask amounts and addresses, so that similar error messages are counted together.
     text = re.sub(r"0x[0-9a-f]+|\d{2,}", "…", error.replace("_", " "), flags=re.I)
-    return text[:REASON_MAX].strip() or NO_REASON
+    return printable(text[:REASON_MAX]).strip() or NO_REASON
 
 
 def is_own(record: Record) -> bool:
@@ -165,7 +172,10 @@ class Judgement:
 
 
 def judge(
-    objective: Objective, records: Sequence[Record], lag: Sequence[Mapping[str, Any]]
+    objective: Objective,
+    records: Sequence[Record],
+    lag: Sequence[Mapping[str, Any]],
+    workload: WorkloadProfile = SHOP,
 ) -> Judgement:
     """Judge the operations of a fault-free phase against the SLO. `lag` holds the load
     generator's per-second samples of its own scheduling delay.
@@ -176,8 +186,8 @@ def judge(
     for record in clean:
         wait, earlier = _wait_of(record), visits.get(record.session)
         visits[record.session] = wait if earlier is None else earlier.and_then(wait)
-    quantile = objective.order_quantile
-    placed = (_wait_of(r) for r in clean if r.operation == "place_order")
+    quantile, measured = objective.order_quantile, workload.counted
+    placed = (_wait_of(r) for r in clean if r.operation in measured)
     orders, whole = _served(placed, quantile), _served(visits.values(), quantile)
     if not records:
         return Judgement(None, orders, whole, ("no session arrived",))
@@ -185,9 +195,11 @@ def judge(
         why = "the load generator stalled or could not send"
         return Judgement(None, orders, whole, (why,))
     misses = []
-    if any(r.operation == "place_order" for r in records) or not whole.ok:
-        misses += _misses(objective, "order", orders)
-    misses += _misses(objective, "session", whole)
+    if any(r.operation in measured for r in records) or not whole.ok:
+        misses += _misses(
+            objective, orders, terms_of(workload).many, terms_of(workload).many
+        )
+    misses += _misses(objective, whole, "sessions", "a session's slowest step")
     return Judgement(not misses, orders, whole, tuple(misses))
 
 
@@ -259,15 +271,17 @@ def _served(waits: Iterable[_Wait], quantile: float) -> Served:
     return Served(count, ok, rank_quantile_ms(waits_ns, quantile))
 
 
-def _misses(objective: Objective, noun: str, served: Served) -> list[str]:
+def _misses(
+    objective: Objective, served: Served, counted: str, timed: str
+) -> list[str]:
     """Describe each way in which the orders or sessions missed the SLO."""
     found = []
     if not served.count or served.share < objective.success_share:
-        found.append(f"{served.ok:,} of {served.count:,} {noun}s served")
+        found.append(f"{served.ok:,} of {served.count:,} {counted} served")
     waited_ms = served.quantile_ms
     if waited_ms is not None and waited_ms > objective.order_latency_ms:
         found.append(
             f"p{objective.order_quantile * 100:g} latency {waited_ms:,.0f} ms "
-            + ("for orders" if noun == "order" else "for a session's slowest step")
+            f"for {timed}"
         )
     return found

@@ -1,11 +1,11 @@
-"""Finds lost or wrong orders, by comparing what clients saw with what is stored.
+"""Audits a workload's writes, by comparing what clients saw with what is stored.
 
-- lost: acknowledged to a customer, but not stored.
-- duplicated: several orders are stored for one idempotency key (reference).
+- lost: acknowledged to a client, but not stored.
+- duplicated: several writes are stored for one idempotency key (reference).
 - unexpected: stored, although nobody requested it or its request certainly failed.
-- recovered: the outcome was unknown to the customer, and the order is stored (allowed).
-- unknown: the outcome was unknown, and the order is not stored (allowed).
-- altered: acknowledged and stored, but with another amount, quantity or customer.
+- recovered: the outcome was unknown to the client, and the write is stored (allowed).
+- unknown: the outcome was unknown, and the write is not stored (allowed).
+- altered: a shop's order was stored with another amount, quantity or customer.
 
 The check compares two lists after the run and never queries the target. The terms
 follow the set checkers of Maelstrom and Jepsen.
@@ -15,7 +15,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from chandlery.bench.analysis.terms import Terms, printable, terms_of
 from chandlery.bench.results.samples import Audit, OrderFact, Outcome, Record, Witness
+from chandlery.bench.workload.profile import WorkloadProfile
+from chandlery.bench.workload.shop import SHOP
 
 WRONG = ("lost", "duplicated", "unexpected", "altered")
 OPEN = ("recovered", "unknown")
@@ -52,10 +55,12 @@ class OrderVerdict:
 
 
 def check_orders(
-    records: Sequence[Record], orders: Sequence[OrderFact]
+    records: Sequence[Record],
+    orders: Sequence[OrderFact],
+    workload: WorkloadProfile = SHOP,
 ) -> OrderVerdict:
-    """Compare the acknowledgements with the orders that the target holds."""
-    asked = {r.reference: r for r in records if r.operation == "place_order"}
+    """Compare the acknowledgements with the writes that the target holds."""
+    asked = {r.reference: r for r in records if r.operation in workload.audited}
     there: dict[str, list[OrderFact]] = defaultdict(list)
     for order in orders:
         there[order.reference].append(order)
@@ -73,7 +78,9 @@ def check_orders(
         altered=_sorted(
             {
                 reference
-                for reference in acknowledged & present
+                for reference in (
+                    acknowledged & present if workload.compares_values else ()
+                )
                 if any(_differs(asked[reference], fact) for fact in there[reference])
             }
         ),
@@ -106,27 +113,35 @@ class Check:
 
 
 def run_checks(
-    records: Sequence[Record], audit: Audit
+    records: Sequence[Record], audit: Audit, workload: WorkloadProfile = SHOP
 ) -> tuple[OrderVerdict, list[Check]]:
-    """Check the target's stored orders, money, stock and replicas. Return the
-    classification of the orders, and the result of each check.
+    """Check the target's stored writes and replicas, and the shop's money and stock.
+    Return the classification of the writes, and the result of each check.
     """
-    verdict = check_orders(records, audit.orders)
+    verdict, terms = check_orders(records, audit.orders, workload), terms_of(workload)
+    lost = f"no acknowledged {terms.one} lost"
+    checks = [
+        _presence(lost, verdict.lost, verdict.acknowledged),
+        _presence(f"no {terms.one} twice", verdict.duplicated, verdict.there),
+    ]
+    if not workload.compares_values:
+        name = f"no unexpected {terms.one}"
+        checks.append(_presence(name, verdict.unexpected, verdict.there))
+        return verdict, checks + ([_agreement(audit, terms)] if audit.witnesses else [])
     return verdict, [
-        _presence("no acknowledged order lost", verdict.lost, verdict.acknowledged),
-        _presence("no order twice", verdict.duplicated, verdict.there),
+        *checks,
         _presence("no order that nobody placed", verdict.unexpected, verdict.there),
         _presence("no order altered", verdict.altered, verdict.acknowledged),
         _money(audit),
         _stock(audit),
-        _agreement(audit),
+        _agreement(audit, terms),
     ]
 
 
 def _presence(name: str, wrong: Sequence[str], of: int) -> Check:
     detail = f"{len(wrong)} of {of}"
     if wrong:
-        detail += ": " + ", ".join(reference[:16] for reference in wrong[:5])
+        detail += ": " + ", ".join(printable(key[:16]) for key in wrong[:5])
     return Check(name, not wrong, detail)
 
 
@@ -154,7 +169,7 @@ def _stock(audit: Audit) -> Check:
     )
 
 
-def _agreement(audit: Audit) -> Check:
+def _agreement(audit: Audit, terms: Terms) -> Check:
     """Check that all nodes or replicas report the same state."""
     name = "all copies agree"
     all_report = all(witness.orders >= 0 for witness in audit.witnesses)
@@ -163,12 +178,14 @@ def _agreement(audit: Audit) -> Check:
     who: dict[Witness, list[str]] = {}
     for witness in audit.witnesses:
         who.setdefault(replace(witness, component=""), []).append(witness.component)
-    told = [f"{', '.join(names)}: {_told(one)}" for one, names in who.items()]
+    told = [
+        f"{', '.join(names)}: {_state_of(one, terms)}" for one, names in who.items()
+    ]
     return Check(name, all_report and len(who) == 1, "; ".join(told))
 
 
-def _told(witness: Witness) -> str:
+def _state_of(witness: Witness, terms: Terms) -> str:
     """Describe a component's reported state, or why it reported none."""
     if witness.orders < 0:
         return witness.position
-    return f"{witness.orders} orders at {witness.position} {witness.digest[:10]}"
+    return f"{witness.orders} {terms.many} at {witness.position} {witness.digest[:10]}"

@@ -16,8 +16,9 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from chandlery.bench.results.samples import NS_PER_S, Record
+from chandlery.bench.workload.shop import SHOP
 
-ORDER = "place_order"
+(ORDER,) = SHOP.counted
 RECOVERED_S = 5.0
 """An outage continues through a gap between two affected waits if the gap is shorter
 than this and nothing succeeds in it. A shop that refuses every order immediately would
@@ -126,17 +127,22 @@ def wait_of(record: Record) -> Wait:
 
 
 def buyer_wait(
-    wait: Wait, operation: str, steps_left: Sequence[str], limit_s: float
+    wait: Wait,
+    operation: str,
+    steps_left: Sequence[str],
+    limit_s: float,
+    measured: Sequence[str] = SHOP.counted,
 ) -> Wait | None:
     """Return the wait that an operation adds to the outage of buyers, if any.
 
-    Every order counts. An earlier step of a buyer's session counts if it missed the
-    SLO, because the buyers of a stalled shop get stuck before they can order.
+    Every operation in `measured` counts. An earlier step of the same session counts if
+    it missed the SLO, because the clients of a stalled target get stuck before they can
+    write.
     `steps_left` holds the operations that remain in the session.
     """
-    if operation == ORDER:
+    if operation in measured:
         return wait
     is_met = wait.succeeded and wait.end_s - wait.start_s <= limit_s
-    if is_met or ORDER not in steps_left:
+    if is_met or not any(step in measured for step in steps_left):
         return None
     return wait._replace(succeeded=False)

@@ -230,13 +230,19 @@ def _read_demand_s(scenario: Scenario, target: TargetResult) -> float:
         t.facts.get("provisioning", {}).get(SHELF_CPU_MS) for t in target.trials
     )
     read_ms: float = next(filter(None, measured), 0.0)
-    reads = sum(kind.weight * kind.steps.count("browse") for kind in scenario.sessions)
-    orders = sum(k.weight * k.steps.count("place_order") for k in scenario.sessions)
+    reads, orders = (
+        sum(k.weight * k.steps.count(name) for k in scenario.sessions for name in names)
+        for names in ([scenario.workload.main_read], scenario.workload.counted)
+    )
     return read_ms / 1000 * reads / orders
 
 
 def models_of(result: RunResult) -> list[Model]:
-    """Return the model of each target that has one, in the run's order."""
+    """Return the model of each target that has one, in the run's order. Only the shop
+    has models, because they need its holiday curve and the CPU time of its reads.
+    """
+    if not result.workload.is_builtin:
+        return []
     models = (fit_model(result, target) for target in result.targets)
     return [model for model in models if model is not None]
 

@@ -12,7 +12,7 @@ figures.json, with each trial's medians and the load sweep. Their results have
 
 import dataclasses
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from math import comb
 from pathlib import Path
@@ -21,13 +21,11 @@ from typing import Any
 
 import orjson
 
+from chandlery.bench.analysis.metrics import Metric, metrics_of
 from chandlery.bench.analysis.objective import Judgement, Served
 from chandlery.bench.analysis.statistics import (
     QUANTILES,
-    Interval,
     LatencyHistogram,
-    LatencySummary,
-    median_interval,
     summarize,
 )
 from chandlery.bench.analysis.sweep import (
@@ -38,6 +36,10 @@ from chandlery.bench.analysis.sweep import (
     knee_of,
     next_rate,
     settled_rates,
+)
+from chandlery.bench.analysis.terms import (
+    Terms,
+    terms_of,
 )
 from chandlery.bench.analysis.trial import (
     Busy,
@@ -65,6 +67,7 @@ from chandlery.bench.results.folder import (
     restored,
 )
 from chandlery.bench.results.history import read_trial
+from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import (
     Objective,
@@ -73,6 +76,7 @@ from chandlery.bench.workload.scenario import (
     loads_of,
     own_scenario,
 )
+from chandlery.bench.workload.shop import SHOP
 from chandlery.common.documents import read_text
 
 CROWDED_SHARE = 0.5
@@ -171,6 +175,26 @@ class RunResult:
     """
 
     @property
+    def workload(self) -> WorkloadProfile:
+        """The description of the workload that was run."""
+        return self.scenario.workload
+
+    @property
+    def terms(self) -> Terms:
+        """The words with which reports describe the workload."""
+        return terms_of(self.workload)
+
+    @property
+    def metrics(self) -> "dict[str, Metric]":
+        """All metrics of this run's workload, by name."""
+        return {metric.name: metric for metric in metrics_of(self.workload)}
+
+    @property
+    def compared_metrics(self) -> "list[Metric]":
+        """The metrics by which targets and runs are compared."""
+        return [metric for metric in metrics_of(self.workload) if metric.is_compared]
+
+    @property
     def measured(self) -> list[TargetResult]:
         """Targets with at least one trial."""
         return [target for target in self.targets if target.trials]
@@ -198,7 +222,8 @@ class RunResult:
     @property
     def ratios(self) -> int:
         """The number of pairwise comparisons over all targets, loads and metrics."""
-        return comb(len(self.measured), 2) * len(self.shared_loads) * len(METRICS)
+        metrics = len(self.compared_metrics)
+        return comb(len(self.measured), 2) * len(self.shared_loads) * metrics
 
     @property
     def is_valid(self) -> bool:
@@ -229,6 +254,12 @@ class RunResult:
             for fault in faults_for(self.scenario, target.name, name)
             if fault.repeats > 1
         )
+
+    @property
+    def is_audited(self) -> bool:
+        """True if there are trials, and the writes of every trial were read back."""
+        trials = [trial for target in self.targets for trial in target.trials]
+        return bool(trials) and all(trial.orders is not None for trial in trials)
 
     @property
     def passes(self) -> bool:
@@ -343,140 +374,6 @@ def _torn(
     return found[-1:]
 
 
-Figure = Callable[[TrialResult], float | None]
-
-
-@dataclass(frozen=True, slots=True)
-class Metric:
-    """A metric that reports show. `words` is its label, and `figure` computes its value
-    from a trial's results.
-    """
-
-    name: str
-    words: str
-    unit: str
-    more_is_better: bool
-    figure: Figure
-
-
-def _latency(operation: str, quantile: float) -> Figure:
-    def figure(trial: TrialResult) -> float | None:
-        found = trial.operations.get(operation)
-        return None if found is None else found.latency.quantiles_ms[quantile]
-
-    return figure
-
-
-def _cpu(trial: TrialResult) -> float | None:
-    return None if trial.cost is None else trial.cost.cpu_ms_per_order
-
-
-METRICS = (
-    Metric(
-        "order_latency_ms_p50",
-        "Order latency p50",
-        "ms",
-        False,
-        _latency("place_order", 0.5),
-    ),
-    Metric(
-        "order_latency_ms_p95",
-        "Order latency p95",
-        "ms",
-        False,
-        _latency("place_order", 0.95),
-    ),
-    Metric(
-        "order_latency_ms_p99",
-        "Order latency p99",
-        "ms",
-        False,
-        _latency("place_order", 0.99),
-    ),
-    Metric(
-        "browse_latency_ms_p50",
-        "Catalogue read latency p50",
-        "ms",
-        False,
-        _latency("browse", 0.5),
-    ),
-    Metric("cpu_ms_per_order", "CPU per order", "ms", False, _cpu),
-    Metric(
-        "goodput_orders_per_s",
-        "Throughput",
-        "orders/s",
-        True,
-        lambda trial: trial.goodput_orders_per_s,
-    ),
-)
-
-
-def _idle(trial: TrialResult) -> float | None:
-    cores: float | None = trial.facts.get("provisioning", {}).get(IDLE_CORES)
-    return cores
-
-
-def _idle_rounded(trial: TrialResult) -> float | None:
-    """Round the idle CPU to 0.01 cores, the resolution of a short measurement."""
-    cores = _idle(trial)
-    return None if cores is None else round(cores, 2)
-
-
-def _additional_cpu(trial: TrialResult) -> float | None:
-    cost, idle = trial.cost, _idle(trial)
-    if cost is None or idle is None or not cost.orders:
-        return None
-    additional_s = cost.cpu_s - idle * cost.seconds
-    # At a very low load, noise in the idle CPU use can exceed the CPU time of the
-    # orders. The difference may then be negative.
-    return additional_s * 1000 / cost.orders if additional_s > 0 else None
-
-
-def _disk(trial: TrialResult) -> float | None:
-    written = None if trial.cost is None else trial.cost.written_bytes_per_order
-    return None if written is None else written / 1000
-
-
-RESOURCES = (
-    Metric("idle_cores", "Idle CPU", "cores", False, _idle_rounded),
-    Metric(
-        "cpu_ms_per_additional_order",
-        "CPU per additional order",
-        "ms",
-        False,
-        _additional_cpu,
-    ),
-    Metric("disk_kb_per_order", "Disk writes per order", "kB", False, _disk),
-)
-"""Metrics that are given for each target, but are not compared between targets. Only
-figures.json has the CPU per additional order, which depends too much on the load.
-"""
-METERED = ("cpu_ms_per_order", *(metric.name for metric in RESOURCES))
-"""The names of the metrics that add up the resource use of all components."""
-BY_NAME = {metric.name: metric for metric in (*METRICS, *RESOURCES)}
-
-
-def values_of(trials: Sequence[TrialResult], metric: Metric) -> list[float]:
-    """Return the metric's value in each trial that has one."""
-    found = (metric.figure(trial) for trial in trials)
-    return [value for value in found if value is not None]
-
-
-def interval_of(trials: Sequence[TrialResult], metric: Metric) -> Interval | None:
-    """Return a metric's median over the trials, with its confidence interval. Return
-    None if fewer than six trials have a value.
-    """
-    return median_interval(values_of(trials, metric))
-
-
-def pooled(trials: Sequence[TrialResult], operation: str) -> LatencySummary:
-    """Summarize an operation's latencies over all trials as one distribution."""
-    total = LatencyHistogram()
-    for trial in trials:
-        total.merge(trial.operations[operation].distribution)
-    return summarize(total)
-
-
 def capacity_of(
     result: RunResult, target: TargetResult, latency_ms: float = math.inf
 ) -> Capacity | None:
@@ -501,6 +398,8 @@ FACTS = (
     "detection",
 )
 """The keys of a trial's `facts` metadata that are kept when a run is published."""
+OPAQUE = ("workload", "operations", "facts")
+"""The keys of a trial whose values are not searched for time series."""
 
 
 def save_results(result: RunResult, folder: Path) -> None:
@@ -526,16 +425,20 @@ def save_results(result: RunResult, folder: Path) -> None:
 
 
 def _without_curves(data: Any) -> Any:
+    """Remove the time series, and the workload, which the manifest describes."""
     if isinstance(data, list):
         return [_without_curves(item) for item in data]
     if not isinstance(data, dict):
         return data
-    slim = {name: _without_curves(value) for name, value in data.items()}
+    slim = {name: _without_curves(v) for name, v in data.items() if name not in OPAQUE}
     slim.update((name, []) for name in ("curve", "final_s") if name in slim)
     if "windows" in slim:
         slim["windows"] = slim["windows"][-1:]
-    if "facts" in slim:
-        slim["facts"] = {n: slim["facts"][n] for n in FACTS if n in slim["facts"]}
+    if "operations" in data:  # Its keys are the user's names, and may be any of these.
+        operations = data["operations"].items()
+        slim["operations"] = {name: _without_curves(one) for name, one in operations}
+    if "facts" in data:
+        slim["facts"] = {n: data["facts"][n] for n in FACTS if n in data["facts"]}
     return slim
 
 
@@ -552,12 +455,18 @@ def read_run(folder: RunFolder) -> RunResult:
     manifest, scenario = _asked(path)
     if (path / RESULTS).is_file():
         targets = restored(list[TargetResult], read_json(path / RESULTS)["targets"])
+        targets = [_with_workload(one, scenario.workload) for one in targets]
         return RunResult(path, manifest, scenario, [*map(_by_majority, targets)])
     targets = [
         _by_majority(_abridged(target, scenario.objective))
         for target in read_json(path / FIGURES)["targets"]
     ]
     return RunResult(path, manifest, scenario, targets, is_abridged=True)
+
+
+def _with_workload(target: TargetResult, workload: WorkloadProfile) -> TargetResult:
+    trials = [replace(trial, workload=workload) for trial in target.trials]
+    return replace(target, trials=trials)
 
 
 def _by_majority(target: TargetResult) -> TargetResult:
@@ -621,8 +530,9 @@ def _trial_of(
         offered_orders_per_s=0.0,
         goodput_orders_per_s=values["goodput_orders_per_s"],
         operations={
-            "place_order": _operation_of("place_order", waits),
-            "browse": _operation_of("browse", looks),
+            name: _operation_of(name, latencies)
+            for names, latencies in ((SHOP.counted, waits), ([SHOP.main_read], looks))
+            for name in names
         },
         journey=_operation_of("journey", {}),
         shopper_success_share=0.0,

@@ -23,7 +23,19 @@ from typing import Any
 from chandlery.bench.analysis.cost import used
 from chandlery.bench.analysis.objective import PAUSE_SHARE, judge
 from chandlery.bench.analysis.statistics import LatencyHistogram, rank_quantile_ms
-from chandlery.bench.analysis.trial import USUAL, Gate, LimitHit, gates, hits_of
+from chandlery.bench.analysis.terms import (
+    SHOP_TERMS,
+    terms_of,
+)
+from chandlery.bench.analysis.trial import (
+    OBSERVER_LAG,
+    USUAL,
+    Gate,
+    LimitHit,
+    gates,
+    hits_of,
+    observer_gates,
+)
 from chandlery.bench.results.allowance import SERVER_CORES
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.samples import NS_PER_S, Record
@@ -96,6 +108,7 @@ class ProbeResult:
     servers: list[ServerLoad] = field(default_factory=list)
     machine_share: float | None = None
     blocks_per_s: float = 0.0
+    unit: str = SHOP_TERMS.rate
 
     @property
     def sustained(self) -> bool:
@@ -121,7 +134,7 @@ class ProbeResult:
         """The rate and its outcome, for progress output."""
         how = "; ".join(self.reasons)
         if self.sustained:
-            how = f"sustained {self.orders_per_s:.0f} orders/s"
+            how = f"sustained {self.orders_per_s:.0f} {self.unit}"
         elif not self.is_valid:
             how += f" (invalid: {self.disturbance})"
         return f"{self.sessions_per_s:g} sessions/s: {how}"
@@ -137,6 +150,8 @@ class ProbeResult:
         failed = {gate.name for gate in self.gates if not gate.holds}
         if CPU_SUPPLY in failed:
             return "machine out of CPU"
+        if OBSERVER_LAG in failed:
+            return "block observer fell behind"
         return "generator at its limit" if failed else ""
 
     @property
@@ -160,7 +175,9 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     start_ns, end_ns = start_s * NS_PER_S, end_s * NS_PER_S
     seconds = max(end_s - start_s, 1e-9)
     measured = [r for r in raw.records if start_ns <= r.intended_ns < end_ns]
-    orders = [r for r in measured if r.operation == "place_order"]
+    workload = scenario.workload
+    all_orders = [r for r in raw.records if r.operation in workload.counted]
+    orders = [r for r in all_orders if start_ns <= r.intended_ns < end_ns]
     good = sum(record.outcome == "ok" for record in orders)
     latencies_ns = [r.latency_ns for r in orders if r.outcome != "failed"]
     histogram = LatencyHistogram.of(latencies_ns)
@@ -168,12 +185,13 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     planned = scenario.knee and scenario.knee.orders
     if quantile_ms is None and planned and len(latencies_ns) >= planned / 2:
         quantile_ms = rank_quantile_ms(latencies_ns, objective.order_quantile)
-    judged = judge(objective, measured, raw.lag)
+    judged = judge(objective, measured, raw.lag, workload)
     first, last = backlog_ends(raw.records, start_s, end_s)
     # Allow the load generator a scheduling delay of PAUSE_SHARE times the SLO's latency
     # limit, whatever the scenario says. A smaller delay could not explain a missed SLO.
     limits = replace(USUAL, lag_p99_ms=PAUSE_SHARE * objective.order_latency_ms)
     checked = gates(raw, measured, probe.phases, limits)
+    checked += observer_gates(raw, orders, objective)
     reasons = _reasons(probe, raw.facts, (len(orders), good), quantile_ms)
     reasons = reasons or [*(judged.misses if judged.held is False else ())]
     if last - first > _backlog_max(len(measured), seconds, objective.order_latency_ms):
@@ -194,10 +212,11 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
         gates=checked + _supply_gates(servers, machine_share),
         reasons=reasons,
         limits_hit=hits_of(raw),
-        completed_orders_per_s=_completed_per_s(raw.records, start_ns, end_ns),
+        completed_orders_per_s=_completed_per_s(all_orders, start_ns, end_ns),
         servers=servers,
         machine_share=machine_share,
         blocks_per_s=blocks / seconds,
+        unit=terms_of(workload).rate,
     )
 
 
@@ -207,7 +226,7 @@ def _completed_per_s(
     """Return the rate at which the orders of a period were completed within it. No
     order can complete sooner than the fastest one did, so that time is left out.
     """
-    orders = [r for r in records if r.operation == "place_order" and r.outcome == "ok"]
+    orders = [r for r in records if r.outcome == "ok"]
     done = sum(start_ns <= r.intended_ns and r.final_ns < end_ns for r in orders)
     if not done:
         return 0.0
@@ -222,18 +241,18 @@ def _reasons(
     quantile_ms: float | None,
 ) -> list[str]:
     offered, good = counts
-    objective = scenario.objective
+    objective, many = scenario.objective, terms_of(scenario.workload).many
     name = f"p{objective.order_quantile * 100:g}"
     found = []
     if facts.get("given_up_s") is not None:
         found.append(
-            f"given up after {facts['given_up_s']:.0f} s: too many orders took over "
+            f"given up after {facts['given_up_s']:.0f} s: too many {many} took over "
             f"{objective.order_latency_ms:g} ms"
         )
     if offered == 0 or good < GOODPUT_SHARE * offered:
-        found.append(f"{good} of {offered} offered orders were acknowledged")
+        found.append(f"{good} of {offered} offered {many} were acknowledged")
     if quantile_ms is None and not found:
-        found.append(f"{offered} orders are too few for a {name}")
+        found.append(f"{offered} {many} are too few for a {name}")
     if quantile_ms is not None and quantile_ms > objective.order_latency_ms:
         found.append(
             f"{name} {quantile_ms:.0f} ms, beyond {objective.order_latency_ms:g} ms"

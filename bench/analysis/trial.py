@@ -7,16 +7,17 @@ most 0.1 % of the sessions. A trial that fails a check is INVALID: it is publish
 the reason, but is not compared.
 
 Resource use is measured over the baseline, the steady phase before any fault. All of it
-is attributed to the orders, because browsing is part of selling. Other programs on the
-machine add latency. Their effect appears as generator lag, and as CPU time that neither
-the target nor the generator used.
+is attributed to the workload's counted operations, which the fields call orders. Other
+programs on the machine add latency. Their effect appears as generator lag, and as CPU
+time that neither the target nor the generator used.
 """
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from statistics import median
 from typing import Any
 
@@ -36,17 +37,25 @@ from chandlery.bench.analysis.statistics import (
     rank_quantile_ms,
     summarize,
 )
+from chandlery.bench.analysis.terms import (
+    has_counted,
+    terms_of,
+    why_not_audited,
+)
 from chandlery.bench.results.folder import HEAL_FAILED, HOST_SILENCE_S, INJECT_FAILED
 from chandlery.bench.results.history import RawTrial, chosen
 from chandlery.bench.results.samples import NS_PER_S, Record
+from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import (
     DECLARED,
     HOURS,
+    Objective,
     Phases,
     Scenario,
     Validity,
 )
 from chandlery.bench.workload.schedule import shard_of
+from chandlery.bench.workload.shop import SHOP
 
 HOST_SILENCE_S_MAX = 5.0
 """Maximum time for which a host of a cluster may leave a ping unanswered."""
@@ -151,6 +160,43 @@ def _disturbances(raw: RawTrial) -> list[Gate]:
         words = f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
         special.append(Gate("interruptions", 1, 0, "times", words))
     return special
+
+
+OBSERVER_LAG = "block observer lag p90"
+OBSERVER_SHARE_OF_SLO = 0.5
+OBSERVER_SHARE_OF_P95 = 0.25
+
+
+def observer_gates(
+    raw: RawTrial, orders: Sequence[Record], objective: Objective
+) -> list[Gate]:
+    """Return the check that a chain's client read the blocks in time, if it has one.
+
+    The lag is the time from a block's announcement until the client had its receipts.
+    It may reach half of the SLO's latency limit, or a quarter of the p95 latency of
+    `orders` if the target is slow anyway. Its p90 counts, so that a few blocks that an
+    injected fault delayed do not invalidate the trial.
+    """
+    histogram = sorted(
+        (lag_ms, count)
+        for line in raw.observations
+        for lag_ms, count in line.get("observer_lags_ms", ())
+    )
+    if not histogram:
+        return []
+    totals = [*accumulate(count for _, count in histogram)]
+    lag_ms = histogram[bisect_left(totals, 0.9 * totals[-1])][0]
+    p95_ms = rank_quantile_ms([record.latency_ns for record in orders], 0.95) or 0.0
+    allowed_ms = max(
+        OBSERVER_SHARE_OF_SLO * objective.order_latency_ms,
+        OBSERVER_SHARE_OF_P95 * p95_ms,
+    )
+    words = (
+        f"the benchmark's block observer fell behind by {lag_ms:,.0f} ms (p90), so "
+        "latencies and timeouts are not the target's; the node may lack "
+        "eth_getBlockReceipts or limit the request rate"
+    )
+    return [Gate(OBSERVER_LAG, lag_ms, allowed_ms, "ms", words * (lag_ms > allowed_ms))]
 
 
 def _lag_p99_ms(
@@ -307,7 +353,7 @@ class Cost:
         return sum(c.written_bytes for c in self.components) / self.orders
 
 
-def baseline_cost(raw: RawTrial) -> Cost | None:
+def baseline_cost(raw: RawTrial, workload: WorkloadProfile = SHOP) -> Cost | None:
     """Return the resource use and the number of completed orders in the measured phase
     before any fault. Return None if its first or last resource sample is missing.
     """
@@ -316,7 +362,7 @@ def baseline_cost(raw: RawTrial) -> Cost | None:
         return None
     first, last = edges
     orders = sum(
-        record.operation == "place_order"
+        record.operation in workload.counted
         and record.outcome == "ok"
         and first["at_ns"] <= record.final_ns < last["at_ns"]
         for record in raw.records
@@ -473,14 +519,16 @@ def places_of(
     first_fault_s: float | None,
 ) -> list[PlaceResult]:
     """Return one result for each site of the scenario."""
-    count, look, order = len(scenario.sites), "browse", "place_order"
+    count, look, order = len(scenario.sites), "read", "measured"
+    group_of = {scenario.workload.main_read: look}
+    group_of |= dict.fromkeys(scenario.workload.counted, order)
     waits = {
         (site, operation): LatencyHistogram()
         for site in range(count)
         for operation in (look, order)
     }
     for record in baseline if count else ():
-        key = shard_of(record.customer, count), record.operation
+        key = shard_of(record.customer, count), group_of.get(record.operation, "other")
         if key in waits and record.outcome != "failed":
             waits[key].record(record.latency_ns)
     visits: list[dict[int, bool]] = [{} for _ in range(count)]
@@ -503,7 +551,7 @@ def places_of(
     ]
 
 
-JOURNEY = "a buyer's whole session"
+JOURNEY, SESSION = "a buyer's whole session", "whole session"
 
 
 @dataclass(frozen=True, slots=True)
@@ -573,6 +621,19 @@ class TrialResult:
     places: list[PlaceResult] = field(default_factory=list)
     periods: list[Period] = field(default_factory=list)
     limits_hit: list[LimitHit] = field(default_factory=list)
+    workload: WorkloadProfile = SHOP
+    combined: OperationResult | None = None
+    """All counted operations together, if the workload has several."""
+
+    @property
+    def not_audited(self) -> str:
+        """Why the workload cannot be audited, or "" if it can."""
+        return why_not_audited(self.workload)
+
+    @property
+    def counted(self) -> OperationResult | None:
+        """The results of the counted operations, or None if the trial has none."""
+        return self.combined or self.operations.get(self.workload.counted[0])
 
     @property
     def is_valid(self) -> bool:
@@ -596,54 +657,56 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     """Compute one trial's results. `scenario` must be the scenario of this trial, with
     its rate and faults, not that of the whole run.
     """
-    phases = scenario.phases
+    phases, workload = scenario.phases, scenario.workload
     baseline = in_phase(raw.records, scenario, "baseline")
-    orders = chosen(baseline, lambda record: record.operation == "place_order")
-    start_ns = int(phases.warmup_s * NS_PER_S)
-    end_ns = start_ns + int(phases.baseline_s * NS_PER_S)
-    final_in = sum(_is_final_between(r, start_ns, end_ns) for r in raw.records)
-    verdict: OrderVerdict | None = None
-    if raw.audit is None:
-        checks = _no_audit(raw)
-    else:
-        verdict, checks = run_checks(raw.records, raw.audit)
+    all_orders = chosen(raw.records, lambda r: r.operation in workload.counted)
+    orders = in_phase(all_orders, scenario, "baseline")
+    verdict, checks = _audit(raw, workload)
     lost = None if verdict is None else set(verdict.lost)
     return TrialResult(
         number=number,
         seed=raw.facts["seed"],
         load_name=str(raw.facts.get("load_name", DECLARED.name)),
         repetition=int(raw.facts.get("repetition", 1)),
-        gates=gates(raw, baseline, phases, scenario.validity),
+        gates=gates(raw, baseline, phases, scenario.validity)
+        + observer_gates(raw, orders, scenario.objective),
         sessions=raw.facts["load"]["sessions"],
         offered_orders_per_s=len(orders) / phases.baseline_s,
-        goodput_orders_per_s=final_in / phases.baseline_s,
+        goodput_orders_per_s=_goodput_per_s(all_orders, phases),
         operations={
             name: _operation(name, chosen(baseline, partial(_is, name)))
             for name in scenario.operations
         },
-        journey=_journey(raw.records, baseline),
+        journey=_journey(raw.records, baseline, workload),
         shopper_success_share=_share_ok(raw.records),
-        cost=baseline_cost(raw),
+        cost=baseline_cost(raw, workload),
         faults=fault_timelines(raw, scenario, baseline, lost),
         orders=verdict,
         checks=checks,
-        goodput_per_second=_per_second(raw.records, scenario),
+        goodput_per_second=_per_second(all_orders, scenario),
         order_points=[
-            (r.intended_ns / 1e9, r.latency_ns / 1e6, r.outcome)
-            for r in raw.records
-            if r.operation == "place_order"
+            (r.intended_ns / 1e9, r.latency_ns / 1e6, r.outcome) for r in all_orders
         ],
         load_s=phases.load_s,
         requests_per_s_max=_busiest_second(raw.records),
         blocks=blocks_of(raw.observations, phases.load_s),
         busy=busy_of(raw, baseline, phases),
         facts=raw.facts,
-        objective=judge(scenario.objective, baseline, raw.lag),
+        objective=judge(scenario.objective, baseline, raw.lag, workload),
         failures=failures_of(raw.records, _first_fault_s(raw)),
         places=places_of(raw.records, baseline, scenario, _first_fault_s(raw)),
         periods=_periods(orders, phases) if len(scenario.arrivals) > 1 else [],
         limits_hit=hits_of(raw),
+        workload=workload,
+        combined=_combined(orders, scenario),
     )
+
+
+def _combined(orders: Sequence[Record], scenario: Scenario) -> OperationResult | None:
+    workload = scenario.workload
+    if len(workload.counted) < 2 or not has_counted(workload, scenario.operations):
+        return None
+    return _operation(f"all {terms_of(workload).many}", orders)
 
 
 def _periods(orders: Sequence[Record], phases: Phases) -> list[Period]:
@@ -655,7 +718,7 @@ def _periods(orders: Sequence[Record], phases: Phases) -> list[Period]:
         groups[min(hour, HOURS - 1)].append(order)
     periods = []
     for hour, group in enumerate(groups):
-        found = _operation("place_order", group)
+        found = _operation("", group)
         at_s, ms = phases.warmup_s + (hour + 0.5) * length_s, found.latency.quantiles_ms
         periods.append(Period(at_s, found.ok / length_s, ms[0.5], ms[0.95]))
     return periods
@@ -716,29 +779,31 @@ class _Visit:
     has_failed: bool = False
     is_retried: bool = False
 
-    def add(self, record: Record) -> None:
+    def add(self, record: Record, is_measured: bool) -> None:
         """Add one of the session's operations, in any order."""
         self.waited_ns += record.latency_ns
         self.served_ns += record.service_ns
         if record.step > self.last_step:
             self.last_step, self.outcome = record.step, record.outcome
-        self.is_buyer |= record.operation == "place_order"
+        self.is_buyer |= is_measured
         self.has_failed |= record.outcome == "failed"
         self.is_retried |= len(record.attempts) > 1
 
 
-def _journey(records: Sequence[Record], baseline: Sequence[Record]) -> OperationResult:
+def _journey(
+    records: Sequence[Record], baseline: Sequence[Record], workload: WorkloadProfile
+) -> OperationResult:
     """Summarize the total latency of each client session that placed an order, without
     think times. Only sessions whose first step is in `baseline` count.
     """
     visits = {record.session: _Visit() for record in baseline if record.step == 0}
     for record in records:
         if (visit := visits.get(record.session)) is not None:
-            visit.add(record)
+            visit.add(record, record.operation in workload.counted)
     bought = [visit for visit in visits.values() if visit.is_buyer]
     whole = [visit for visit in bought if not visit.has_failed]
     return _result(
-        JOURNEY,
+        JOURNEY if workload.is_builtin else SESSION,
         [visit.outcome for visit in bought],
         sum(visit.is_retried for visit in bought),
         LatencyHistogram.of(visit.waited_ns for visit in whole),
@@ -763,19 +828,19 @@ def _result(
     )
 
 
-def _is_final_between(record: Record, start_ns: int, end_ns: int) -> bool:
-    return (
-        record.operation == "place_order"
-        and record.outcome == "ok"
-        and start_ns <= record.final_ns < end_ns
-    )
+def _goodput_per_s(orders: Sequence[Record], phases: Phases) -> float:
+    """Return the rate at which orders were acknowledged during the baseline."""
+    start_ns = int(phases.warmup_s * NS_PER_S)
+    end_ns = start_ns + int(phases.baseline_s * NS_PER_S)
+    done = sum(r.outcome == "ok" and start_ns <= r.final_ns < end_ns for r in orders)
+    return done / phases.baseline_s
 
 
-def _per_second(records: Sequence[Record], scenario: Scenario) -> list[tuple[int, int]]:
+def _per_second(orders: Sequence[Record], scenario: Scenario) -> list[tuple[int, int]]:
     """Return (second, completed orders) for every second of the load."""
     counts = [0] * (int(scenario.phases.load_s) + 1)
-    for record in records:
-        if record.operation == "place_order" and record.outcome == "ok":
+    for record in orders:
+        if record.outcome == "ok":
             second = record.final_ns // NS_PER_S
             if 0 <= second < len(counts):
                 counts[second] += 1
@@ -794,11 +859,17 @@ def _share_ok(records: Sequence[Record]) -> float:
     return sum(r.outcome == "ok" for r in records) / len(records) if records else 0.0
 
 
-def _no_audit(raw: RawTrial) -> list[Check]:
-    """Return the check result for a trial whose stored orders were not read back. The
-    check fails, unless the trial was interrupted or its fault was not healed.
+def _audit(
+    raw: RawTrial, workload: WorkloadProfile
+) -> tuple[OrderVerdict | None, list[Check]]:
+    """Audit a trial's writes. A read-back that exists but was not made fails its check,
+    unless the trial was interrupted or its fault was not healed.
     """
+    name = f"{terms_of(workload).many} read back" if workload.writes else "audit"
+    if reason := why_not_audited(workload):
+        return None, [Check(name, None, f"not audited: {reason}")]
+    if raw.audit is not None:
+        return run_checks(raw.records, raw.audit, workload)
     reason = str(raw.facts.get("audit_error") or "no audit was kept")
-    # A trial may be interrupted before the stored orders are read back.
     is_excused = "interrupted_s" in raw.facts or raw.reasons(HEAL_FAILED)
-    return [Check("orders read back", None if is_excused else False, reason)]
+    return None, [Check(name, None if is_excused else False, reason)]

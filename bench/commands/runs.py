@@ -8,6 +8,7 @@ machine are listed too, because they may explain a different result.
 returns one exit code:
 
 - Every target has a valid trial at every load, and every check passed.
+- The workload's writes were audited, unless `--allow-unaudited` is given.
 - The SLO was met before any fault. Loads defined as a fraction of the maximum
   throughput are exempt, because they saturate the target on purpose.
 - Compared with an earlier run, no metric is significantly worse, and the scenario's
@@ -27,22 +28,24 @@ from pathlib import Path
 from typing import Any
 
 from chandlery.bench.analysis.advice import Unfit, at_fixed_loads, unfit_of
+from chandlery.bench.analysis.metrics import Metric, values_of
 from chandlery.bench.analysis.objective import Served
 from chandlery.bench.analysis.run import (
-    METRICS,
-    Metric,
     RunResult,
     TargetResult,
     analyse_run,
     is_published,
     read_run,
-    values_of,
 )
 from chandlery.bench.analysis.statistics import (
     Finding,
     Verdict,
     compare,
     trials_to_tell,
+)
+from chandlery.bench.analysis.terms import (
+    unaudited_writes,
+    why_not_audited,
 )
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.errors import BenchError, Exit, StorageError
@@ -51,8 +54,16 @@ from chandlery.bench.report.page import publish as publish_page
 from chandlery.bench.report.page import summary_lines, write_page
 from chandlery.bench.report.ratios import FINDINGS
 from chandlery.bench.results.allowance import ALLOWANCE
-from chandlery.bench.results.document import milliseconds, number, percent, plural
-from chandlery.bench.results.folder import RunFolder, write_json
+from chandlery.bench.results.document import (
+    listed,
+    milliseconds,
+    number,
+    percent,
+    plural,
+)
+from chandlery.bench.results.folder import RunFolder, restored, write_json
+from chandlery.bench.workload.profile import WorkloadProfile
+from chandlery.bench.workload.shop import SHOP
 
 
 def report(arguments: argparse.Namespace) -> int:
@@ -131,7 +142,7 @@ def gate(arguments: argparse.Namespace) -> int:
     """
     result = read_result(arguments.folder)
     earlier = None if arguments.against is None else read_result(arguments.against)
-    found = conditions_of(result, earlier)
+    found = conditions_of(result, earlier, getattr(arguments, "allow_unaudited", False))
     code = exit_code_of(found)
     if arguments.json:
         rows = [{**dataclasses.asdict(c), "failure": int(c.failure)} for c in found]
@@ -181,6 +192,8 @@ class Difference:
     metric: Metric
     verdict: Verdict
     trials: int = 0  # the smaller of the two runs' trial counts
+    label: str = ""
+    """The metric's label in a user's workload. The shop's metrics go by their names."""
 
     @property
     def is_worse(self) -> bool:
@@ -191,7 +204,8 @@ class Difference:
     @property
     def sentence(self) -> str:
         """A one-line description of the comparison."""
-        what = f"{self.target}, {self.load} load, {self.metric.name.replace('_', ' ')}"
+        label = self.label or self.metric.name.replace("_", " ")
+        what = f"{self.target}, {self.load} load, {label}"
         ratio, inside = number(self.verdict.point), self.verdict.interval
         if inside is None:
             return f"{what}: {ratio} times; too few trials for a confidence interval"
@@ -203,7 +217,11 @@ class Difference:
 
 
 def differences(a: RunResult, b: RunResult) -> list[Difference]:
-    """Compute the ratio b/a of each metric that both runs have at the same load."""
+    """Compute the ratio b/a of each metric that both runs have at the same load. Runs
+    that measured different operations have no metric in common.
+    """
+    if _operations(a.workload) != _operations(b.workload):
+        return []
     found = []
     margin = a.scenario.trials.equivalence_ratio
     ours = {target.name: target for target in b.targets}
@@ -217,21 +235,30 @@ def differences(a: RunResult, b: RunResult) -> list[Difference]:
             knees = target.knee_sessions_per_s, other.knee_sessions_per_s
             if load not in a.shared_loads and knees[0] != knees[1]:
                 continue
-            for metric in METRICS:
+            for metric in a.compared_metrics:
                 before = values_of(target.at(load), metric)
                 after = values_of(other.at(load), metric)
                 if before and after:
                     verdict = compare(after, before, margin)
                     fewer = min(len(before), len(after))
-                    found.append(Difference(target.name, load, metric, verdict, fewer))
+                    label = "" if a.workload.is_builtin else metric.words
+                    found.append(
+                        Difference(target.name, load, metric, verdict, fewer, label)
+                    )
     return found
+
+
+def _operations(workload: WorkloadProfile) -> tuple[bool, set[str]]:
+    return workload.is_builtin, {*workload.counted}
 
 
 def conditions(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
     """Describe each difference between two manifests in one line."""
     lines = []
     if a.get("scenario_source") != b.get("scenario_source"):
-        lines += _fields("scenario", a.get("scenario", {}), b.get("scenario", {}))
+        settings = [dict(manifest.get("scenario", {})) for manifest in (a, b)]
+        workloads = [_workload_facts(one.pop("workload", None)) for one in settings]
+        lines += _fields("workload", *workloads) + _fields("scenario", *settings)
         lines = lines or ["scenario: the same settings in another text"]
     for name in ("seed", "targets", ALLOWANCE):
         if a.get(name) != b.get(name):
@@ -239,6 +266,22 @@ def conditions(a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
     lines += _fields("package", a.get("packages", {}), b.get("packages", {}))
     lines += _fields("machine", a.get("machine", {}), b.get("machine", {}))
     return lines
+
+
+def _workload_facts(stored: Mapping[str, Any] | None) -> dict[str, str]:
+    """Return what identifies the workload of a manifest's scenario, as text."""
+    workload: WorkloadProfile = restored(WorkloadProfile, stored) if stored else SHOP
+    if workload.is_builtin:
+        return {"name": workload.name}
+    return {
+        "name": workload.name,
+        "audited writes": ", ".join(workload.audited) or "none",
+        **{
+            f"{one.kind} {one.name}, weight": f"{one.weight:g}"
+            for one in workload.operations
+        },
+        **{f"file {one.path}, SHA-256": one.sha256[:12] for one in workload.digests},
+    }
 
 
 def _fields(kind: str, a: Mapping[str, Any], b: Mapping[str, Any]) -> list[str]:
@@ -277,11 +320,17 @@ class Condition:
         return self.holds is None and TOO_FEW in self.detail
 
 
-def conditions_of(result: RunResult, earlier: RunResult | None) -> list[Condition]:
+def conditions_of(
+    result: RunResult, earlier: RunResult | None, allow_unaudited: bool = False
+) -> list[Condition]:
     """Evaluate the pass/fail conditions of `chandlery bench gate` for a run."""
     found = []
     for target in result.targets:
-        found += [_measured(result, target), _checked(target)]
+        found.append(_measured(result, target))
+        unaudited = _unaudited(result, target, allow_unaudited)
+        if result.workload.audited:
+            found.append(_checked(target))
+        found += filter(None, [unaudited])
         found += [
             _objective(result, target.name, trial)
             for trial in at_fixed_loads(result, target)
@@ -328,12 +377,33 @@ def _checked(target: TargetResult) -> Condition:
     return Condition(f"{target.name} checks", not failed, detail, Exit.CHECK_FAILED)
 
 
+def _unaudited(
+    result: RunResult, target: TargetResult, is_allowed: bool
+) -> Condition | None:
+    """Return the condition for a target that was not audited, or None if it was. It is
+    undecided, unless that is allowed or there are no writes to lose.
+    """
+    reason = why_not_audited(result.workload)
+    if names := not reason and unaudited_writes(result.workload):
+        # The workload excludes these writes from its audit on purpose.
+        reason, is_allowed = listed(names), True
+    if not reason:
+        return None
+    holds = is_allowed or not result.workload.writes or None
+    detail = f"not audited: {reason}"
+    if holds is None:
+        detail += "; add a read-back, or pass --allow-unaudited"
+    return Condition(f"{target.name} audit", holds, detail, Exit.INVALID_MEASUREMENT)
+
+
 def _objective(result: RunResult, name: str, trial: TrialResult) -> Condition:
     asked, found = result.scenario.objective, trial.objective
     quantile = f"p{asked.order_quantile * 100:g}"
+    orders = result.terms.count(found.orders.count)
+    sessions = plural(found.visits.count, "session")
     detail = (
-        f"{_served(found.orders, 'order', quantile)}; "
-        f"{_served(found.visits, 'session', quantile)}; SLO: "
+        f"{_served(found.orders, orders, quantile)}; "
+        f"{_served(found.visits, sessions, quantile)}; SLO: "
         f"{percent(asked.success_share)}, {quantile} within "
         f"{milliseconds(asked.order_latency_ms)}"
     )
@@ -343,20 +413,37 @@ def _objective(result: RunResult, name: str, trial: TrialResult) -> Condition:
     return Condition(name, found.held, detail, Exit.CHECK_FAILED)
 
 
-def _served(served: Served, noun: str, quantile: str) -> str:
-    text = f"{percent(served.share)} of {plural(served.count, noun)} served"
+def _served(served: Served, total: str, quantile: str) -> str:
+    text = f"{percent(served.share)} of {total} served"
     waited = served.quantile_ms
     return text if waited is None else f"{text}, {quantile} {milliseconds(waited)}"
 
 
+def _settings(result: RunResult) -> object:
+    """Return what must be equal in two runs for `gate` to compare them. The code of a
+    user's workload may differ, because its changes are what the gate tests.
+    """
+    if result.workload.is_builtin:
+        return result.scenario.source
+    return dataclasses.replace(result.scenario, source="", workload=SHOP)
+
+
 def _no_worse(result: RunResult, earlier: RunResult) -> list[Condition]:
-    if result.scenario.source != earlier.scenario.source:
+    if _mix(result.workload) != _mix(earlier.workload):
+        raise BenchError(
+            "the two runs are of different workloads: their operations or weights "
+            "differ; compare them with: chandlery bench diff"
+        )
+    if _settings(result) != _settings(earlier):
         raise BenchError(
             "the two runs are of different scenarios: their figures answer different "
             "questions; compare them with: chandlery bench diff"
         )
     found = differences(earlier, result)
     declared = {PRIMARY.get(name) for name in result.scenario.primary}
+    if PRIMARY["browse_latency_ms"] in declared:
+        reads = {*result.workload.names} - {*result.workload.writes}
+        declared |= {m.name for m in result.compared_metrics if m.operation in reads}
     primary = declared & {d.metric.name for d in found} or {
         d.metric.name for d in found
     }
@@ -368,7 +455,9 @@ def _no_worse(result: RunResult, earlier: RunResult) -> list[Condition]:
     ]
     for target in result.targets:
         if target.unmetered and "cpu_ms_per_order" in declared:
-            name, detail = f"{target.name} no worse: cpu_ms_per_order", "not measured"
+            cpu = result.metrics["cpu_ms_per_order"]
+            label = cpu.name if result.workload.is_builtin else cpu.words
+            name, detail = f"{target.name} no worse: {label}", "not measured"
             conditions.append(Condition(name, None, detail, Exit.INVALID_MEASUREMENT))
         if not any(difference.target == target.name for difference in found):
             conditions.append(
@@ -382,6 +471,12 @@ def _no_worse(result: RunResult, earlier: RunResult) -> list[Condition]:
     return conditions
 
 
+def _mix(workload: WorkloadProfile) -> tuple[object, ...]:
+    if workload.is_builtin:
+        return ()
+    return tuple(sorted(workload.operations, key=lambda one: one.name))
+
+
 def _compared(result: RunResult, difference: Difference) -> Condition:
     """Return the condition that one metric did not get worse between two runs.
 
@@ -391,7 +486,7 @@ def _compared(result: RunResult, difference: Difference) -> Condition:
     """
     verdict, margin = difference.verdict, result.scenario.trials.equivalence_ratio
     name = (
-        f"{difference.target} no worse: {difference.metric.name}, "
+        f"{difference.target} no worse: {difference.label or difference.metric.name}, "
         f"{difference.load} load"
     )
     detail, holds = difference.sentence, None

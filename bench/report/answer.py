@@ -7,6 +7,7 @@ that interval excludes 1.
 """
 
 import re
+from collections.abc import Sequence
 
 from chandlery.bench.analysis.advice import (
     Advice,
@@ -19,7 +20,12 @@ from chandlery.bench.analysis.advice import (
     unfit_of,
 )
 from chandlery.bench.analysis.failover import experiments_of
-from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult
+from chandlery.bench.analysis.orders import OrderVerdict
+from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.terms import (
+    unaudited_writes,
+    why_not_audited,
+)
 from chandlery.bench.report.headline import experiment_name, offered_per_s, stall_text
 from chandlery.bench.report.ratios import bracketed, comparable_metrics, pair_of
 from chandlery.bench.report.throughput import ranking_sentence
@@ -27,9 +33,10 @@ from chandlery.bench.results.descriptor import plain_name_of
 from chandlery.bench.results.document import listed, number, plural
 
 COMPARED = {
-    "order_latency_ms_p50": "the median order latency",
-    "cpu_ms_per_order": "the CPU per order",
+    "order_latency_ms_p50": "the median {} latency",
+    "cpu_ms_per_order": "the CPU per {}",
 }
+OTHER_ERRORS = {"duplicated": "applied more than once", "unexpected": "unexpected"}
 NAMES_MAX = 4
 ABRIDGED = "Only the medians of this run were kept, so it recommends nothing."
 
@@ -71,7 +78,7 @@ def _observation(result: RunResult) -> str:
             continue
         outcome = f"did not recover within {number(outage.observed_s, 2)} s"
         if outage.is_only_slow:
-            outcome = "served every buyer but kept missing the SLO"
+            outcome = f"served every {result.terms.client} but kept missing the SLO"
         elif outage.seconds is not None:
             outcome = f"had an outage of {number(outage.seconds)} s"
             if not outage.seconds:
@@ -131,7 +138,12 @@ def _ratios(result: RunResult, advice: Advice) -> str:
         return ""
     load = result.shared_loads[0]
     sides = advice.shared.names[0], advice.trusting.names[0]
-    found = {w: pair_of(result, load, BY_NAME[m], sides) for m, w in COMPARED.items()}
+    found = {
+        words.format(result.terms.one): pair_of(
+            result, load, result.metrics[name], sides
+        )
+        for name, words in COMPARED.items()
+    }
     parts = [
         f"{number(pair.verdict.point)} times {words} {bracketed(pair.verdict.interval)}"
         for words, pair in found.items()
@@ -141,23 +153,44 @@ def _ratios(result: RunResult, advice: Advice) -> str:
         return ""
     trials = [trial for target in result.measured for trial in target.at(load)]
     rate = number(offered_per_s(trials))
-    text = f"At {rate} orders/s, {sides[0]} has {listed(parts)} of {sides[1]}."
+    text = (
+        f"At {rate} {result.terms.rate}, {sides[0]} has {listed(parts)} of {sides[1]}."
+    )
     if any(target.unmetered for target in result.measured if target.name in sides):
         text += " Their CPU ratio was not measured."
     return text
 
 
 def verdict(result: RunResult) -> str:
-    """Return a sentence that states how many acknowledged orders were lost."""
+    """Return the sentences that state the result of the audit."""
+    terms = result.terms
     trials = [trial for target in result.measured for trial in target.trials]
     read = [trial.orders for trial in trials if trial.orders is not None]
-    lost = sum(len(orders.lost) for orders in read)
-    total = plural(sum(orders.acknowledged for orders in read), "acknowledged order")
+    sentences = [_losses(read, result)] if read or result.workload.is_builtin else []
+    if unread := sum(t.orders is None and not t.not_audited for t in trials):
+        text = f"The {terms.many} of {plural(unread, 'trial')} could not be read back"
+        sentences.append(
+            text + ("." if result.workload.is_builtin else ": not audited.")
+        )
+    if reason := why_not_audited(result.workload):
+        sentences.append(f"The run was not audited: {reason}.")
+    elif names := unaudited_writes(result.workload):
+        sentences.append(f"Writes of {listed(names)} were not audited.")
+    return " ".join(sentences)
+
+
+def _losses(audits: Sequence[OrderVerdict], result: RunResult) -> str:
+    lost = sum(len(audit.lost) for audit in audits)
+    total = result.terms.count(sum(a.acknowledged for a in audits), "acknowledged")
     text = f"{f'{lost:,}' if lost else 'None'} of {total} "
-    text += "were lost." if lost > 1 else "was lost."
-    if unread := len(trials) - len(read):
-        text += f" The orders of {plural(unread, 'trial')} could not be read back."
-    return text
+    text += "were lost" if lost > 1 else "was lost"
+    audited = [t.name for t in result.measured if any(x.orders for x in t.trials)]
+    if not result.workload.is_builtin and len(audited) < len(result.measured):
+        text += f" on {listed(audited)}"
+    for kind, words in () if result.workload.is_builtin else OTHER_ERRORS.items():
+        if count := sum(len(getattr(audit, kind)) for audit in audits):
+            text += f"; {count:,} {'was' if count == 1 else 'were'} {words}"
+    return f"{text}."
 
 
 def problems_of(result: RunResult) -> list[str]:

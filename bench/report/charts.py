@@ -12,9 +12,13 @@ from chandlery.bench.analysis.failover import (
     experiments_of,
     outages_of,
 )
-from chandlery.bench.analysis.run import RunResult, TargetResult, pooled
+from chandlery.bench.analysis.metrics import pooled
+from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.sweep import ProbeResult, by_rate, lead_of
+from chandlery.bench.analysis.terms import (
+    has_other_reads,
+)
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.report.headline import experiment_name, outage_cell
 from chandlery.bench.report.plot import (
@@ -89,11 +93,13 @@ def knee_chart(result: RunResult) -> Chart | None:
     if not curves:
         return None
     points = [point for curve in curves.values() for point in curve]
-    limits = latency_limits(result)
+    limits, terms = latency_limits(result), result.terms
     latencies = [ms for point in points for ms in point[1:3] if ms]
     plot = Plot(
-        linear("throughput, orders/s", (point[0] for point in points)),
-        logarithmic("order latency, ms", [*latencies, *(1.5 * ms for ms in limits)]),
+        linear(f"throughput, {terms.rate}", (point[0] for point in points)),
+        logarithmic(
+            f"{terms.one} latency, ms", [*latencies, *(1.5 * ms for ms in limits)]
+        ),
         210,
     )
     for limit in limits:
@@ -117,11 +123,18 @@ def knee_chart(result: RunResult) -> Chart | None:
         THROUGHPUT_SVG,
         "Latency against throughput",
         f"Solid: {tail_name}. Dashed: p50. A cross marks a rate that was not "
-        "sustained: orders or reads missed the SLO, or the backlog grew.",
+        f"sustained: {judged_operations(result, 'or')} missed the SLO, or the backlog "
+        "grew.",
         [plot],
         colours,
-        Table(("target", "orders/s", "p50, ms", f"{tail_name}, ms", "sustained"), rows),
+        Table(("target", terms.rate, "p50, ms", f"{tail_name}, ms", "sustained"), rows),
     )
+
+
+def judged_operations(result: RunResult, conjunction: str) -> str:
+    """Name the operations to which the SLO applies, as in "orders and reads"."""
+    has_others = has_other_reads(result.workload)
+    return result.terms.many + f" {conjunction} reads" * has_others
 
 
 def _valid(probes: Sequence[ProbeResult]) -> list[ProbeResult]:
@@ -148,7 +161,7 @@ def latency_chart(result: RunResult) -> Chart | None:
     curves: dict[str, list[tuple[float, float]]] = {}
     for target in result.measured:
         trials = target.at(result.load_names[0])
-        orders = [o for trial in trials if (o := trial.operations.get("place_order"))]
+        orders = [o for trial in trials if (o := trial.counted)]
         for quantile in QUANTILES:
             known = [ms for o in orders if (ms := o.latency.quantiles_ms[quantile])]
             if known and len(known) == len(trials):
@@ -157,8 +170,9 @@ def latency_chart(result: RunResult) -> Chart | None:
         return None
     colours = {name: colours_of(result)[name] for name in curves}
     plot, data = _percentile_plot(curves, colours, 170)
-    caption = "Order latency without faults, as the median over the valid trials."
-    title = "Order latency by percentile"
+    latency = f"{result.terms.subject} latency"
+    caption = f"{latency} without faults, as the median over the valid trials."
+    title = f"{latency} by percentile"
     return published_chart(LATENCY_SVG, title, caption, [plot], colours, data)
 
 
@@ -174,11 +188,12 @@ def day_chart(result: RunResult) -> Chart | None:
     }
     if not periods:
         return None
+    terms = result.terms
     every = [(name, one) for name, some in periods.items() for one in some]
     x = linear("seconds since the start of the load", (p.at_s for _, p in every))
     latencies = (ms for _, p in every for ms in (p.p50_ms, p.p95_ms) if ms)
-    above = Plot(x, logarithmic("order latency, ms", latencies), 170)
-    below = Plot(x, linear("orders/s", (p.orders_per_s for _, p in every)), 80)
+    above = Plot(x, logarithmic(f"{terms.one} latency, ms", latencies), 170)
+    below = Plot(x, linear(terms.rate, (p.orders_per_s for _, p in every)), 80)
     colours = {name: colours_of(result)[name] for name in periods}
     for name, some in periods.items():
         colour = colours[name]
@@ -192,11 +207,12 @@ def day_chart(result: RunResult) -> Chart | None:
     return published_chart(
         DAY_SVG,
         "Latency and throughput over time",
-        "Solid: p95. Dashed: p50. A line leaves out the periods with too few orders. "
-        "The throughput lines coincide while all targets keep up with the load.",
+        "Solid: p95. Dashed: p50. A line leaves out the periods with too few "
+        f"{terms.many}. The throughput lines coincide while all targets keep up with "
+        "the load.",
         [above, below],
         colours,
-        Table(("target", "second", "orders/s", "p50, ms", "p95, ms"), rows),
+        Table(("target", "second", terms.rate, "p50, ms", "p95, ms"), rows),
     )
 
 
@@ -212,7 +228,7 @@ def fault_chart(
     outages = [one for name in experiment.outages if (one := experiment.worst(name))]
     if not outages:
         return None
-    end_s = max(one.observed_s for one in outages)
+    end_s, terms = max(one.observed_s for one in outages), result.terms
     x = linear("seconds since the fault", [end_s], -BEFORE_S)
     # Scale the y axis to twice the normal order rate. The burst of orders after a
     # recovery is clipped, because it would dwarf the other bars.
@@ -233,17 +249,17 @@ def fault_chart(
             at_s = second - outage.impact.at_s
             if -BEFORE_S <= at_s <= outage.observed_s - 0.9:
                 ends = (at_s + 0.08, 0), (at_s + 0.92, min(count, plot.top))
-                plot.box(*ends, colours_of(result)[name], words=f"{count} orders")
+                plot.box(*ends, colours_of(result)[name], words=f"{count} {terms.many}")
                 rows.append([name, f"{at_s:.0f}", str(count)])
-    bars = f"Bars: orders completed per second, cut off at {2 * usual:,}. "
+    bars = f"Bars: {terms.many} completed per second, cut off at {2 * usual:,}. "
     return published_chart(
         FAILURE_SVG,
         experiment_name(result, experiment),
-        f"{bars * has_series}Shaded: the outage, in which buyers failed or missed "
-        "the SLO.",
+        f"{bars * has_series}Shaded: the outage, in which {terms.client}s failed or "
+        "missed the SLO.",
         plots,
         {},
-        Table(("target", "seconds since the fault", "orders completed"), rows),
+        Table(("target", "seconds since the fault", f"{terms.many} completed"), rows),
     )
 
 
@@ -306,7 +322,7 @@ def _nines(quantile: float) -> float:
 
 def cost_chart(result: RunResult) -> Chart:
     """Return a chart of the CPU milliseconds per order, by component."""
-    first = result.load_names[0]
+    first, terms = result.load_names[0], result.terms
     costs = {t.name: (t.at(first) or [t.shown])[0].cost for t in result.measured}
     lacking = {t.name: t.unmetered for t in result.measured if t.unmetered}
     known = {
@@ -316,7 +332,7 @@ def cost_chart(result: RunResult) -> Chart:
     }
     sums = [sum(p.cpu_ms_per_order or 0.0 for p in parts) for parts in known.values()]
     plot = Plot(
-        linear("CPU ms per order", sums),
+        linear(f"CPU ms per {terms.one}", sums),
         Axis("", 0, max(1, len(known)), ()),
         56 * max(1, len(known)),
     )
@@ -339,14 +355,15 @@ def cost_chart(result: RunResult) -> Chart:
             label += f" ({NOT_MEASURED}: {lacking[name]})"
         plot.word((0, top - 0.45), label, dy=-5)
     return Chart(
-        "CPU per order, by component",
-        "CPU time in the baseline of the first trial, including idle CPU and reads, "
-        "divided by the orders completed in it.",
+        f"CPU per {terms.one}, by component",
+        "CPU time in the baseline of the first trial, including idle CPU"
+        f"{' and reads' * has_other_reads(result.workload)}, divided by the "
+        f"{terms.many} completed in it.",
         legend(roles) + plot.html(),
         Table(
             (
-                *("target", "component", "role", "CPU s", "CPU ms/order"),
-                *("bytes written/order", "memory, MB"),
+                *("target", "component", "role", "CPU s", f"CPU ms/{terms.one}"),
+                *(f"bytes written/{terms.one}", "memory, MB"),
             ),
             rows,
         ),
@@ -357,16 +374,18 @@ def timeline_chart(
     result: RunResult, target: TargetResult, trial: TrialResult
 ) -> Chart:
     """Return a chart of order latency and throughput over time, with faults marked."""
-    colour = colours_of(result)[target.name]
+    colour, terms = colours_of(result)[target.name], result.terms
     ends = Axis("", 0, trial.load_s, ())
     counts = [count for _, count in trial.goodput_per_second]
     x = linear("seconds since the start of the load", [trial.load_s / 1.05])
     above = Plot(
         ends,
-        logarithmic("order latency, ms (log)", (ms for _, ms, _ in trial.order_points)),
+        logarithmic(
+            f"{terms.one} latency, ms (log)", (ms for _, ms, _ in trial.order_points)
+        ),
         150,
     )
-    below = Plot(x, linear("orders/s", counts), 70)
+    below = Plot(x, linear(terms.rate, counts), 70)
     for outage in outages_of(target, trial):
         _shade(above, outage, outage.impact.at_s)
     seen = {}
@@ -385,12 +404,12 @@ def timeline_chart(
             below.upright(at_s, 0, high, GREY)
     return Chart(
         f"{target.name}, trial {trial.number}",
-        "Each point is one order at its intended start. Bars: orders completed per "
-        "second. Shaded: the outage.",
+        f"Each point is one {terms.one} at its intended start. Bars: {terms.many} "
+        "completed per second. Shaded: the outage.",
         legend(seen) + above.html(has_x=False) + below.html(),
         Table(
             (
-                *("second", "orders completed", "orders started"),
+                *("second", f"{terms.many} completed", f"{terms.many} started"),
                 *("of these not served", "slowest, ms"),
             ),
             [[str(s), str(n), *_second(trial, s)] for s, n in trial.goodput_per_second],

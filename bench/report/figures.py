@@ -7,18 +7,11 @@ from typing import Any
 from chandlery.bench.analysis.advice import is_trust_unknown, liars_survived
 from chandlery.bench.analysis.failover import Outage, outages_of
 from chandlery.bench.analysis.faults import FaultTimeline
-from chandlery.bench.analysis.run import (
-    BY_NAME,
-    METERED,
-    Metric,
-    RunResult,
-    TargetResult,
-    capacity_of,
-    interval_of,
-    values_of,
-)
+from chandlery.bench.analysis.metrics import METERED, Metric, interval_of, values_of
+from chandlery.bench.analysis.run import RunResult, TargetResult, capacity_of
 from chandlery.bench.analysis.statistics import LatencySummary
 from chandlery.bench.analysis.sweep import ProbeResult
+from chandlery.bench.analysis.terms import terms_of
 from chandlery.bench.analysis.trial import ComponentCost, OperationResult, TrialResult
 from chandlery.bench.report.answer import answer
 from chandlery.bench.report.limits import executors, running_elsewhere
@@ -36,6 +29,7 @@ def figures_of(result: RunResult) -> dict[str, Any]:
     return {
         "run": result.manifest["run"],
         "scenario": result.scenario.name,
+        **_workload(result),
         "size": result.scenario.size,
         "seed": result.manifest["seed"],
         "valid": result.is_valid,
@@ -48,6 +42,24 @@ def figures_of(result: RunResult) -> dict[str, Any]:
         "answer": _answer(result),
         "ratios": [_ratio(pair) for pair in pairs(result)],
         **{key: result.manifest[key] for key in OF_CLUSTER if key in result.manifest},
+    }
+
+
+def _workload(result: RunResult) -> dict[str, Any]:
+    """Describe a user's workload. `counted` lists the operations that the keys named
+    after orders count.
+    """
+    workload = result.workload
+    if workload.is_builtin:
+        return {}
+    return {
+        "workload": {
+            **_some(workload, "name noun counted audited"),
+            "operations": {
+                one.name: _some(one, "kind weight") for one in workload.operations
+            },
+        },
+        "audited": result.is_audited,
     }
 
 
@@ -90,7 +102,8 @@ def _target(result: RunResult, target: TargetResult) -> dict[str, Any]:
         "probes": [_probe(probe) for probe in target.probes],
         "medians": {
             load: {
-                name: _median(target, load, metric) for name, metric in BY_NAME.items()
+                name: _median(target, load, metric)
+                for name, metric in result.metrics.items()
             }
             for load in result.load_names
         },
@@ -185,7 +198,6 @@ def _ratio(pair: Pair) -> dict[str, Any]:
 
 
 def _trial(trial: TrialResult) -> dict[str, Any]:
-    orders = trial.orders
     return {
         "trial": trial.number,
         "load": trial.load_name,
@@ -198,7 +210,7 @@ def _trial(trial: TrialResult) -> dict[str, Any]:
         "journey": _operation(trial.journey),
         "objective": asdict(trial.objective),
         "failures": [asdict(failure) for failure in trial.failures],
-        "orders": None if orders is None else orders.counts,
+        **_audit(trial),
         "checks": {check.name: _some(check, "passed detail") for check in trial.checks},
         "cost": _cost(trial),
         "blocks": _blocks(trial),
@@ -207,6 +219,16 @@ def _trial(trial: TrialResult) -> dict[str, Any]:
         "provisioning": trial.facts.get("provisioning", {}),
         **({"places": [asdict(p) for p in trial.places]} if trial.places else {}),
     }
+
+
+def _audit(trial: TrialResult) -> dict[str, Any]:
+    counts = None if trial.orders is None else trial.orders.counts
+    if trial.workload.is_builtin:
+        return {"orders": counts}
+    if counts is None:
+        return {"orders": None, "audit": terms_of(trial.workload).unaudited}
+    # The read-back has only keys, so it cannot show that a write was altered.
+    return {"orders": {**counts, "altered": None}, "audit": "audited"}
 
 
 def _operation(operation: OperationResult) -> dict[str, Any]:

@@ -8,16 +8,19 @@ from collections.abc import Callable, Sequence
 from statistics import median
 
 from chandlery.bench.analysis.failover import Experiment, Outage, experiments_of
-from chandlery.bench.analysis.run import (
+from chandlery.bench.analysis.metrics import (
     BY_NAME,
-    CROWDED_SHARE,
     METERED,
-    RunResult,
-    TargetResult,
     interval_of,
+    metrics_of,
     values_of,
 )
+from chandlery.bench.analysis.run import CROWDED_SHARE, RunResult, TargetResult
 from chandlery.bench.analysis.sweep import by_rate
+from chandlery.bench.analysis.terms import (
+    capitalized,
+    terms_of,
+)
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.report.ratios import bracketed
 from chandlery.bench.report.throughput import (
@@ -38,7 +41,6 @@ from chandlery.bench.results.document import (
     Table,
     milliseconds,
     number,
-    plural,
     quantile_name,
     seconds,
 )
@@ -99,7 +101,8 @@ def _throughput(result: RunResult) -> list[Row]:
         label = f"{name} within {milliseconds(latency_ms)}"
         return _row(result, label, lambda t: throughput_cell(result, t, latency_ms))
 
-    title, limits = "Maximum sustained throughput, orders/s", latency_limits(result)
+    title = f"Maximum sustained throughput, {result.terms.rate}"
+    limits = latency_limits(result)
     if not result.allowance.method:
         title += ", not ranked"
     elif result.allowance.cores < 1:
@@ -135,12 +138,13 @@ def _sweep_latency(result: RunResult) -> list[Row]:
             values = [getattr(probe, field) for probe in probes if probe.is_valid]
             return number(median(values)) if values and None not in values else None
 
-        return _row(result, f"Order latency {quantile_name(quantile)}, ms", cell)
+        label = f"{result.terms.subject} latency {quantile_name(quantile)}, ms"
+        return _row(result, label, cell)
 
     quantile = result.scenario.sweep_objective.order_quantile
     rate = knee.start_sessions_per_s * result.scenario.orders_per_session
     return _group(
-        f"At {number(rate)} orders/s, the first rate of the sweep",
+        f"At {number(rate)} {result.terms.rate}, the first rate of the sweep",
         row(0.5, "order_p50_ms"),
         row(quantile, "order_quantile_ms") if quantile > 0.5 else None,
     )
@@ -152,7 +156,9 @@ def median_cell(trials: Sequence[TrialResult], metric_name: str) -> str | None:
     Return None if any trial lacks the metric. A slow trial may complete too few orders
     to have a percentile, and leaving that trial out would bias the median.
     """
-    metric = BY_NAME[metric_name]
+    if not trials:
+        return None
+    (metric,) = (m for m in metrics_of(trials[0].workload) if m.name == metric_name)
     values = values_of(trials, metric)
     if not values or len(values) < len(trials):
         return None
@@ -181,7 +187,7 @@ def _steady_state(result: RunResult) -> list[Row]:
         return []
 
     def row(name: str) -> Row | None:
-        label = f"{BY_NAME[name].words}, {BY_NAME[name].unit}"
+        label = f"{result.metrics[name].words}, {result.metrics[name].unit}"
         return _row(result, label, lambda target: metric_cell(target, load, name))
 
     def count(target: TargetResult) -> Cell | str:
@@ -190,13 +196,7 @@ def _steady_state(result: RunResult) -> list[Row]:
         return Cell("0" if target.trials else "not measured", None, "bad")
 
     counts = {len(target.at(load)) for target in result.targets}
-    title = f"At {number(offered_per_s(trials))} orders/s"
-    if not offered_per_s(trials):
-        title = "Without orders"
-    elif not result.shared_loads:
-        title = "At a share of each target's own maximum"
-    elif not result.scenario.loads and len(result.scenario.arrivals) > 1:
-        title += " on average"
+    title = _load_title(result, trials)
     if len(counts) == 1:
         title += f", median of {min(counts)} trials" if min(counts) > 1 else ", 1 trial"
     all_kept_up = result.shared_loads and all(map(kept_up, trials))
@@ -207,17 +207,32 @@ def _steady_state(result: RunResult) -> list[Row]:
         tone = "note" * (share > CROWDED_SHARE)
         return Cell(f"{min(share, 1) * 100:.0f} %", None, tone)
 
+    median_row = row("order_latency_ms_p50")
+    others = [metric for metric in result.metrics.values() if metric.operation]
+    if result.workload.is_builtin and median_row:
+        others = []
     return _group(
         title,
         _row(result, "Valid trials", count) if len(counts) > 1 else None,
         None if all_kept_up else row("goodput_orders_per_s"),
-        row("order_latency_ms_p50") or row("browse_latency_ms_p50"),
+        median_row,
         row("order_latency_ms_p99") or row("order_latency_ms_p95"),
+        *(row(metric.name) for metric in others),
         _row(result, "Machine's CPU in use", machine_use),
         row("idle_cores"),
         row("cpu_ms_per_order"),
         row("disk_kb_per_order"),
     )
+
+
+def _load_title(result: RunResult, trials: Sequence[TrialResult]) -> str:
+    if not offered_per_s(trials):
+        return f"Without {result.terms.many}"
+    if not result.shared_loads:
+        return "At a share of each target's own maximum"
+    varies = not result.scenario.loads and len(result.scenario.arrivals) > 1
+    rate = f"{number(offered_per_s(trials))} {result.terms.rate}"
+    return f"At {rate}{' on average' * varies}"
 
 
 KEPT_UP_SHARE = 0.95
@@ -260,11 +275,11 @@ def experiment_name(result: RunResult, experiment: Experiment) -> str:
 
 
 def outage_cell(outage: Outage) -> Cell:
-    """Return a table cell with the duration of an outage, or with a note that the shop
-    did not recover.
+    """Return a table cell with the duration of an outage, or with a note that the
+    target did not recover.
     """
     if not outage.impact.buyers:
-        return Cell("no buyer arrived")
+        return Cell(f"no {terms_of(outage.trial.workload).client} arrived")
     observed = f"{number(outage.observed_s, 2)} s"
     if outage.is_only_slow:
         return Cell(f"still slow after {observed}", None, "note")
@@ -278,7 +293,8 @@ def outage_cell(outage: Outage) -> Cell:
 def stall_text(outage: Outage) -> str:
     """Describe the longest stall, or the slowest order if no stall was stored."""
     if outage.longest_stall_s is None:
-        return f"slowest order {milliseconds(outage.impact.longest_wait_ms)}"
+        noun = terms_of(outage.trial.workload).one
+        return f"slowest {noun} {milliseconds(outage.impact.longest_wait_ms)}"
     return f"longest stall {stall_cell(outage)}"
 
 
@@ -303,7 +319,8 @@ def fault_conditions(experiments: Sequence[Experiment]) -> str:
     rates = [
         o.impact.buyers / max(1.0, o.observed_s) for some in by_target for o in some
     ]
-    return f"at {number(median(rates), 2)} orders/s, {_trial_count(by_target)}"
+    unit = terms_of(by_target[0][0].trial.workload).rate
+    return f"at {number(median(rates), 2)} {unit}, {_trial_count(by_target)}"
 
 
 def _trial_count(by_target: Sequence[Sequence[Outage]]) -> str:
@@ -319,8 +336,10 @@ def lost_cell(outage: Outage) -> Cell:
     fault.
     """
     lost = outage.orders_lost
-    text = "not read back" if lost is None else f"{lost:,}"
-    return Cell(text, None, "" if lost == 0 else "bad")
+    if lost is None:
+        tone = "note" if outage.trial.not_audited else "bad"
+        return Cell(terms_of(outage.trial.workload).unaudited, None, tone)
+    return Cell(f"{lost:,}", None, "bad" if lost else "")
 
 
 def component_name(outage: Outage) -> str:
@@ -368,7 +387,11 @@ def _failure(result: RunResult, experiment: Experiment) -> list[Row]:
     title = experiment_name(result, experiment)
     if len(windows) == 1:
         title += f", observed for {min(windows)} s"
-    slo = milliseconds(result.scenario.objective.order_latency_ms)
+    slo, terms = milliseconds(result.scenario.objective.order_latency_ms), result.terms
+    unserved, delayed = "Buyers without an order", "Buyers"
+    if not result.workload.is_builtin:
+        delayed = capitalized(terms.many)
+        unserved = f"{delayed} not served"
     if is_shared := _has_shared_load(result, experiment):
         title += f", {fault_conditions([experiment])}"
     else:
@@ -378,22 +401,25 @@ def _failure(result: RunResult, experiment: Experiment) -> list[Row]:
         row("Component", component_name),
         None
         if is_shared
-        else row("Offered orders/s", lambda o: number(offered_per_s([o.trial]))),
+        else row(f"Offered {terms.rate}", lambda o: number(offered_per_s([o.trial]))),
         None
         if len(windows) < 2
         else row("Observed for", lambda o: f"{o.observed_s:.0f} s"),
         row("Outage (RTO)", outage_cell),
-        row("Last affected buyer", last_affected_cell),
+        row(f"Last affected {terms.client}", last_affected_cell),
         row("Longest stall", stall_cell),
         row("Detection timeout", lambda o: o.detection),
-        row("Acknowledged orders lost (RPO)", lost_cell),
-        row("Buyers without an order", lambda o: _of_buyers(o, o.impact.left)),
+        row(f"Acknowledged {terms.many} lost (RPO)", lost_cell)
+        if result.workload.writes
+        else None,
+        row(unserved, lambda o: _of_buyers(o, o.impact.left)),
         row(
-            f"Buyers delayed over {slo}",
+            f"{delayed} delayed over {slo}",
             lambda o: _of_buyers(o, o.impact.blocked - o.impact.left),
         ),
         row(
-            "Slowest completed order", lambda o: milliseconds(o.impact.longest_wait_ms)
+            f"Slowest completed {terms.one}",
+            lambda o: milliseconds(o.impact.longest_wait_ms),
         ),
     )
 
@@ -423,15 +449,24 @@ def _other_failures(result: RunResult, experiments: Sequence[Experiment]) -> lis
 
 def trial_line(trial: TrialResult) -> str:
     """Return the progress line for a valid trial that has just ended."""
-    if "place_order" not in trial.operations:
-        read_ms = BY_NAME["browse_latency_ms_p50"].figure(trial)
-        return f"catalogue read p50 {milliseconds(read_ms)}"
-    parts = [f"{number(trial.goodput_orders_per_s)} orders/s"]
-    if (p50 := BY_NAME["order_latency_ms_p50"].figure(trial)) is not None:
+    workload, terms = trial.workload, terms_of(trial.workload)
+    if trial.counted is None:
+        metrics = (m for m in metrics_of(workload) if m.operation in trial.operations)
+        if workload.is_builtin:
+            read_ms = next((metric.figure(trial) for metric in metrics), None)
+            return f"catalogue read p50 {milliseconds(read_ms)}"
+        return ", ".join(f"{m.words} {milliseconds(m.figure(trial))}" for m in metrics)
+    parts = [f"{number(trial.goodput_orders_per_s)} {terms.rate}"]
+    if (p50 := trial.counted.latency.quantiles_ms[0.5]) is not None:
         parts.append(f"p50 {milliseconds(p50)}")
-    if trial.orders is None:
-        parts.append("the orders could not be read back")
+    if trial.not_audited:
+        parts.append(terms.unaudited)
+    elif trial.orders is None:
+        parts.append(f"the {terms.many} could not be read back")
     else:
-        acknowledged = plural(trial.orders.acknowledged, "order")
+        acknowledged = terms.count(trial.orders.acknowledged)
         parts.append(f"{len(trial.orders.lost):,} of {acknowledged} lost")
+        for kind in ("duplicated", "unexpected"):
+            if keys := getattr(trial.orders, kind):
+                parts.append(f"{len(keys):,} {kind}")
     return ", ".join(parts)

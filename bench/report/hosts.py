@@ -76,8 +76,9 @@ def hosts_section(result: RunResult) -> Section:
         ),
         _components(result, cluster["placements"]),
         Text(
-            "Per-order figures are medians over the valid trials at the first load. "
-            "Network traffic is the TCP payload that a component sent to other hosts.",
+            f"Per-{result.terms.one} figures are medians over the valid trials at the "
+            "first load. Network traffic is the TCP payload that a component sent to "
+            "other hosts.",
             "soft",
         ),
     ]
@@ -124,9 +125,10 @@ def _components(
                 [name, host, *_per_order(result, target, name)]
                 for name, host in placements[target.name].items()
             ]
+    per = f"per {result.terms.one}"
     header = (
-        *("component", "host", "CPU per order, ms"),
-        *("disk per order, kB", "network per order, kB"),
+        *("component", "host", f"CPU {per}, ms"),
+        *(f"disk {per}, kB", f"network {per}, kB"),
     )
     return Table(header, rows, sortable=False)
 

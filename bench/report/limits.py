@@ -89,7 +89,8 @@ def _serious(result: RunResult) -> Iterator[str]:
     ]
     for chain in sorted(chains, key=lambda t: t.name != "validators-4")[:1]:
         assert chain.descriptor is not None
-        harm = weakness(chain.descriptor, any(map(is_verified, chain.trials)))
+        verified = any(map(is_verified, chain.trials))
+        harm = weakness(chain.descriptor, verified, result.workload)
         yield f"On {chain.name}, {harm}."
     if absent := _not_measured(result):
         yield f"Not measured: {listed(absent)}."
@@ -163,7 +164,7 @@ def size_caveat(result: RunResult) -> str:
     if fewest < TRIALS_MIN:
         parts.append(f"{plural(fewest, 'valid trial')}, so no confidence intervals")
     if (knee := result.scenario.knee) is not None:
-        probes = f" and {knee.orders:,}+ orders" if knee.orders else ""
+        probes = f" and {knee.orders:,}+ {result.terms.many}" if knee.orders else ""
         parts.append(f"sweep steps of {(knee.resolution - 1) * 100:.0f} %{probes}")
     text = "; ".join(parts)
     return text and f"Precision: {text}."
@@ -261,7 +262,8 @@ def remarks(result: RunResult) -> list[str]:
         if read_ms := target.shown.facts.get("provisioning", {}).get(SHELF_CPU_MS):
             reads.append(f"{target.name} {number(read_ms)} ms")
     if reads:
-        lines.append(f"CPU per catalogue read: {listed(reads)}.")
+        read = "catalogue read" if result.workload.is_builtin else "read"
+        lines.append(f"CPU per {read}: {listed(reads)}.")
     return lines
 
 

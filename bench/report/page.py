@@ -41,6 +41,7 @@ from chandlery.bench.report.figures import medians_of
 from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.hosts import cluster_of, hardware
 from chandlery.bench.report.limits import main_limits
+from chandlery.bench.report.markdown import escape_markdown, map_text
 from chandlery.bench.report.scaling import is_scaling_run, scaling_chart, scaling_table
 from chandlery.bench.report.sections import place_lines, sections_of
 from chandlery.bench.results.descriptor import drawing_of
@@ -120,6 +121,7 @@ def _conditions(result: RunResult) -> str:
     local = machine_of(manifest), manifest["machine"]["kernel"]
     return " · ".join(
         [
+            *[f"Workload {result.workload.name}"] * (not result.workload.is_builtin),
             f"Scenario {result.scenario.name}",
             release_of(manifest),
             *([hardware(cluster)] if cluster else local),
@@ -189,6 +191,8 @@ def _pictures(result: RunResult) -> str:
     """Return a section with each target's topology, drawn as on the live page."""
     known = [target.descriptor for target in result.measured if target.descriptor]
     drawings = [drawing_of(one.as_json()) for one in known if one.components]
+    for each in () if result.workload.is_builtin else drawings:
+        each["parts"][0]["label"] = "Clients"
     if not drawings:
         return ""
     drawing = files("chandlery.bench.live") / "static" / "picture.js"
@@ -211,10 +215,13 @@ def _badges(result: RunResult) -> str:
         badges["incomplete"] = ("fewer valid trials than planned", "note")
     else:
         badges["valid"] = ("measurement valid", "good")
-    if result.passes:
+    if not result.passes:
+        badges["failed"] = ("a check FAILED", "bad")
+    elif result.workload.is_builtin or result.is_audited:
         badges["passed"] = ("all checks pass", "good")
     else:
-        badges["failed"] = ("a check FAILED", "bad")
+        is_partly = any(t.orders for one in result.measured for t in one.trials)
+        badges["unaudited"] = (f"{'in part ' * is_partly}not audited", "note")
     spans = (
         f'<span class="badge {tone}" data-badge="{name}">{escape(text)}</span>'
         for name, (text, tone) in badges.items()
@@ -263,19 +270,28 @@ def page_of(result: RunResult, shared: Collection[str] = ()) -> str:
     headline, reason = answer(result)
     names = [MANIFEST, "scenario.toml", FIGURES] + [RESULTS] * (not result.is_abridged)
     names += [COST_FILE] * (result.folder / COST_FILE).is_file()
+    # The shop's text holds no names that a user chose, and may contain Markdown.
+    safe = str if result.workload.is_builtin else escape_markdown
     first: list[Block] = [
-        Text(_conditions(result)),
-        Text(f"**{headline}** {reason}".strip()),
         Bullets(problems_of(result)),
         *_with_note(first_table(result)),
         *headline_charts(result),
         *_limits(result, shared),
+    ]
+    first = [
+        Text(safe(_conditions(result))),
+        Text(f"**{safe(headline)}** {safe(reason)}".strip()),
+        *map_text(first, safe),
         Text(
             f"Reproduce: `{REPRODUCE}`. "
             f"Data: {', '.join(f'[{name}]({name})' for name in names)}."
         ),
     ]
-    published = [one for one in sections_of(result, shared) if one.published]
+    published = [
+        Section(one.title, map_text(one.blocks, safe))
+        for one in sections_of(result, shared)
+        if one.published
+    ]
     return f"# {title_of(result)}\n\n{as_markdown([Section('', first), *published])}"
 
 

@@ -6,13 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import combinations
 
-from chandlery.bench.analysis.run import (
-    METRICS,
-    Metric,
-    RunResult,
-    TargetResult,
-    values_of,
-)
+from chandlery.bench.analysis.metrics import Metric, values_of
+from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import Finding, Interval, Verdict, compare
 from chandlery.bench.results.document import NOT_AVAILABLE, Cell, Row, Table, number
 
@@ -52,7 +47,8 @@ def pair_of(
 def comparable_metrics(result: RunResult, load: str) -> list[Metric]:
     """Return the metrics by which targets can be compared at a load."""
     is_crowded = result.is_crowded(load)
-    return [one for one in METRICS if not (is_crowded and "latency" in one.name)]
+    metrics = result.compared_metrics
+    return [one for one in metrics if not (is_crowded and "latency" in one.name)]
 
 
 def pairs(result: RunResult) -> Iterator[Pair]:

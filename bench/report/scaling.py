@@ -7,6 +7,7 @@ from dataclasses import asdict
 from statistics import median
 from typing import Any
 
+from chandlery.bench.analysis.metrics import BY_NAME, values_of
 from chandlery.bench.analysis.projection import (
     DAILY_VISITS,
     VALIDATOR,
@@ -16,13 +17,7 @@ from chandlery.bench.analysis.projection import (
     projections_of,
     validations_of,
 )
-from chandlery.bench.analysis.run import (
-    BY_NAME,
-    RunResult,
-    TargetResult,
-    capacity_of,
-    values_of,
-)
+from chandlery.bench.analysis.run import RunResult, TargetResult, capacity_of
 from chandlery.bench.analysis.sweep import by_rate
 from chandlery.bench.report.charts import (
     PALETTE,
@@ -74,7 +69,7 @@ def scaling_table(result: RunResult) -> Table:
             *(per_server_cell(result, target), limit_cell(result, target)),
         )
         rows.append([f"{step}. {target.name}", *(c or NOT_AVAILABLE for c in cells)])
-    header = ("step", "servers", "orders/s", "per server", "bottleneck")
+    header = ("step", "servers", result.terms.rate, "per server", "bottleneck")
     return Table(header, rows, sortable=False, is_numeric=True)
 
 
@@ -93,7 +88,9 @@ def scaling_chart(result: RunResult) -> Chart | None:
     size = cores_text(result.allowance.cores)
     plot = Plot(
         linear(f"servers of {size}", (servers + 0.5 for _, servers, _ in steps)),
-        linear("orders/s", (c.refused_per_s or c.orders_per_s for *_, c in steps)),
+        linear(
+            result.terms.rate, (c.refused_per_s or c.orders_per_s for *_, c in steps)
+        ),
         260,
     )
     colours: dict[str, str] = {}
@@ -136,7 +133,7 @@ def cpu_chart(result: RunResult) -> Chart | None:
     if not rows:
         return None
     plot = Plot(
-        linear("orders/s", (point[0] for *_, point in rows)),
+        linear(result.terms.rate, (point[0] for *_, point in rows)),
         linear("CPU of all servers, cores", (point[1] for *_, point in rows)),
         210,
     )
@@ -147,10 +144,11 @@ def cpu_chart(result: RunResult) -> Chart | None:
     return Chart(
         "CPU against load",
         "Solid: idle, and the trials. Dashed: the sustained rates of the load sweep. A "
-        "chain that is short of CPU makes fewer blocks, and so needs less per order.",
+        "chain that is short of CPU makes fewer blocks, and so needs less per "
+        f"{result.terms.one}.",
         legend(colours) + plot.html(),
         Table(
-            ("target", "measured in", "orders/s", "cores"),
+            ("target", "measured in", result.terms.rate, "cores"),
             [[name, source, *map(number, point)] for name, source, point in rows],
         ),
     )

@@ -13,12 +13,19 @@ from chandlery.bench.analysis.failover import experiments_of
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.objective import Failure, added_up
 from chandlery.bench.analysis.orders import WRONG, OrderVerdict
-from chandlery.bench.analysis.run import BY_NAME, RunResult, TargetResult
+from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.statistics import QUANTILES
 from chandlery.bench.analysis.sweep import ProbeResult, bottleneck_of
+from chandlery.bench.analysis.terms import (
+    SHOP_TERMS,
+    Terms,
+    has_counted,
+    has_other_reads,
+    operation_label,
+)
 from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.report import charts
-from chandlery.bench.report.answer import plain_name
+from chandlery.bench.report.answer import plain_name, verdict
 from chandlery.bench.report.headline import (
     component_name,
     experiment_name,
@@ -78,6 +85,10 @@ QUESTION = (
     "A chain is needed only if no single operator may be able to change, forge or drop "
     "an order, and it gives that only if its validators have independent operators."
 )
+INFRASTRUCTURE_ONLY = (
+    "This table describes the servers and validators. Whom the workload's own contract "
+    "or service requires its users to trust was not examined."
+)
 OWN = "load generator: "
 # A key of the dictionary `Descriptor.software`. Its value is the number of CPU cores
 # that a deployment may use.
@@ -96,6 +107,7 @@ def sections_of(result: RunResult, shared: Collection[str] = ()) -> list[Section
         return [_sweep(result), _medians(result), _costs(result)]
     further = limits_of(result)[len(main_limits(result)) :]
     further = [line for line in further if line not in shared]
+    trust = QUESTION if result.workload.is_builtin else INFRASTRUCTURE_ONLY
     return [
         places_section(result),
         hosts_section(result),
@@ -108,7 +120,7 @@ def sections_of(result: RunResult, shared: Collection[str] = ()) -> list[Section
         _costs(result),
         _unserved(result),
         _orders(result),
-        Section("Trust", [Text(QUESTION), trust_table(result)], published=not shared),
+        Section("Trust", [Text(trust), trust_table(result)], published=not shared),
         Section("Further limits", [Bullets(further)], published=True),
         Section("Rejected trials", [_rejected(result)], published=True),
         _method(result),
@@ -178,7 +190,11 @@ def _unserved(result: RunResult) -> Section:
     """Return the section that lists failed operations by reason."""
     rows: list[Row] = [
         [
-            *(target.name, failure.operation.replace("_", " "), _why(failure)),
+            *(
+                target.name,
+                operation_label(result.workload, failure.operation),
+                _why(failure),
+            ),
             *(f"{failure.quiet:,}", f"{failure.broken:,}"),
         ]
         for target in result.measured
@@ -203,6 +219,7 @@ def _why(failure: Failure) -> str:
 
 def _faults(result: RunResult) -> Section:
     experiments, rows = experiments_of(result), list[Row]()
+    has_writes = bool(result.workload.writes)
     for experiment in experiments:
         rows.append(Group(experiment_name(result, experiment)))
         rows += [
@@ -211,7 +228,8 @@ def _faults(result: RunResult) -> Section:
                 *(component_name(one), f"{one.observed_s:.0f} s", outage_cell(one)),
                 last_affected_cell(one) or NOT_AVAILABLE,
                 stall_cell(one) or NOT_AVAILABLE,
-                *(one.detection or NOT_AVAILABLE, lost_cell(one)),
+                one.detection or NOT_AVAILABLE,
+                *[lost_cell(one)] * has_writes,
                 *(f"{one.impact.buyers:,}", f"{one.impact.left:,}"),
                 f"{one.impact.blocked - one.impact.left:,}",
                 milliseconds(one.impact.longest_wait_ms),
@@ -219,25 +237,6 @@ def _faults(result: RunResult) -> Section:
             for name, outages in experiment.outages.items()
             for one in outages
         ]
-    header = (
-        *("target", "component", "observed for", "outage (RTO)"),
-        *("last affected buyer", "longest stall", "detection timeout"),
-        *(
-            "orders lost (RPO)",
-            "buyers",
-            "without an order",
-            "delayed",
-            "slowest order",
-        ),
-    )
-    slo = milliseconds(result.scenario.objective.order_latency_ms)
-    meaning = (
-        "A fault is observed until the next one or the end of the load. The outage "
-        f"is the total time in which buyers got no order or waited over {slo}. In a "
-        "stall, buyers wait and no order completes. A lost machine is silent, whereas "
-        "a killed process refuses connections, which clients notice sooner. Both stay "
-        "down unless the scenario restarts them; a crashed process restarts."
-    )
     others = (charts.fault_chart(result, one) for one in experiments[1:])
     timelines = [
         charts.timeline_chart(result, target, trial)
@@ -245,14 +244,40 @@ def _faults(result: RunResult) -> Section:
         for trial in target.with_faults or [target.shown]
     ]
     blocks: list[Block] = [
-        Table(header, rows, sortable=False),
-        Text(meaning if rows else "", "soft"),
+        Table(_fault_header(result), rows, sortable=False),
+        Text(_fault_meaning(result) if rows else "", "soft"),
         *(replace(chart, file="") for chart in others if chart is not None),
         Folded("Availability by request", [_fault_table(result)]),
-        Folded("Every order over time", timelines),
+        Folded(f"Every {result.terms.one} over time", timelines),
         Folded("Blocks", [_block_table(result)]),
     ]
     return Section("Failures" if rows else "Timelines", blocks, published=True)
+
+
+def _fault_header(result: RunResult) -> Sequence[str]:
+    terms, counts = result.terms, (result.terms.many, "not served")
+    if result.workload.is_builtin:
+        counts = "buyers", "without an order"
+    return (
+        *("target", "component", "observed for", "outage (RTO)"),
+        *(f"last affected {terms.client}", "longest stall", "detection timeout"),
+        *[f"{terms.many} lost (RPO)"] * bool(result.workload.writes),
+        *(*counts, "delayed", f"slowest {terms.one}"),
+    )
+
+
+def _fault_meaning(result: RunResult) -> str:
+    slo, terms = milliseconds(result.scenario.objective.order_latency_ms), result.terms
+    missed = f"{terms.many} failed or took over {slo}"
+    if result.workload.is_builtin:
+        missed = f"buyers got no order or waited over {slo}"
+    return (
+        "A fault is observed until the next one or the end of the load. The outage "
+        f"is the total time in which {missed}. In a stall, {terms.client}s wait and no "
+        f"{terms.one} completes. A lost machine is silent, whereas a killed process "
+        "refuses connections, which clients notice sooner. Both stay down unless the "
+        "scenario restarts them; a crashed process restarts."
+    )
 
 
 def _fault_table(result: RunResult) -> Table:
@@ -265,8 +290,8 @@ def _fault_table(result: RunResult) -> Table:
     ]
     header = (
         *("target", "fault", "role", "down for", "requests failed", "last failure"),
-        *("99 % succeed", "p99 is normal", "slowest order", "sessions served"),
-        *("worst second", "worst 10 s", "worst 60 s"),
+        *("99 % succeed", "p99 is normal", f"slowest {result.terms.one}"),
+        *("sessions served", "worst second", "worst 10 s", "worst 60 s"),
     )
     return Table(header, rows)
 
@@ -342,14 +367,16 @@ def _sweep(result: RunResult) -> Section:
                     found,
                 ]
             )
+    terms = result.terms
     header = (
-        *("target", "sessions/s", "orders/s", "order p50", f"order {name}"),
+        *("target", "sessions/s", terms.rate),
+        *(f"{terms.one} p50", f"{terms.one} {name}"),
         *("generator CPU", "busiest server", "result"),
     )
     meaning = (
-        "A probe is sustained if 99.9 % of its orders are acknowledged, orders and "
-        "reads meet the latency SLO, and the backlog does not grow. A rate is "
-        "sustained if most of its valid probes are."
+        f"A probe is sustained if 99.9 % of its {terms.many} are acknowledged, "
+        f"{charts.judged_operations(result, 'and')} meet the latency SLO, and the "
+        "backlog does not grow. A rate is sustained if most of its valid probes are."
     )
     blocks: list[Block] = [Table(header, rows), Text(meaning, "soft")] if rows else []
     if not is_scaling_run(result) and (chart := scaling_chart(result)) is not None:
@@ -376,13 +403,13 @@ def _medians(result: RunResult) -> Section:
             rate = f"{percent(load.of_knee)} of each target's own maximum"
         title = f"{load.name}: {rate}" if result.scenario.loads else "Baseline"
         rows += [Group(title), ["Valid trials", *(str(len(some)) for some in trials)]]
-        for name, metric in BY_NAME.items():
+        for name, metric in result.metrics.items():
             if name == "cpu_ms_per_additional_order":
                 continue  # It is no marginal cost, so the report shows a curve instead.
             if any(cells := [metric_cell(t, load.name, name) for t in result.measured]):
                 label = f"{metric.words}, {metric.unit}"
                 rows.append([label, *(cell or NOT_AVAILABLE for cell in cells)])
-        if "place_order" not in (load.steps or result.scenario.operations):
+        if not has_counted(result.workload, load.steps or result.scenario.operations):
             cores = (_cores_used(t, t.at(load.name)) for t in result.measured)
             rows.append(["CPU, cores", *cores])
     header = ["", *(target.name for target in result.measured)]
@@ -393,11 +420,18 @@ def _medians(result: RunResult) -> Section:
 
 
 def _waits(result: RunResult) -> Section:
+    workload = result.workload
+    has_steps = workload.is_builtin or result.scenario.requests_per_session > 1
     rows: list[Row] = [
-        _latency_row(target.name, operation)
+        _latency_row(
+            target.name, operation_label(workload, operation.operation), operation
+        )
         for target in result.measured
-        for operation in (*target.shown.operations.values(), target.shown.journey)
+        for shown in [target.shown]
+        for operation in (*shown.operations.values(), *[shown.journey] * has_steps)
     ]
+    written = result.terms.one if workload.writes else "transaction"
+    sessions = " A session's latency is the sum of its steps, without think time."
     header = (
         *("target", "operation", "count", "not ok", "retried"),
         *(*map(quantile_name, QUANTILES), "max", "service p50", "accepted p50"),
@@ -405,8 +439,9 @@ def _waits(result: RunResult) -> Section:
     meaning = Text(
         "Latency runs from the intended start to the acknowledgement; on a chain, to "
         "the final block. n/a means too few samples. Service time runs from the first "
-        "request, and 'accepted' until a node admitted the order. A session's latency "
-        "is the sum of its steps, without think time.",
+        f"request, and 'accepted' until a node admitted the {written}."
+        + sessions
+        * has_steps,
         "soft",
     )
     return Section(
@@ -415,10 +450,10 @@ def _waits(result: RunResult) -> Section:
     )
 
 
-def _latency_row(name: str, operation: OperationResult) -> Row:
+def _latency_row(name: str, label: str, operation: OperationResult) -> Row:
     accepted = operation.accepted
     return [
-        *(name, operation.operation.replace("_", " "), number_cell(operation.count)),
+        *(name, label, number_cell(operation.count)),
         _count(operation.failed + operation.unknown),
         number_cell(operation.retried),
         *[_time(operation.latency.quantiles_ms[q]) for q in QUANTILES],
@@ -429,7 +464,10 @@ def _latency_row(name: str, operation: OperationResult) -> Row:
 
 
 def _percentile_charts(result: RunResult) -> list[Chart]:
-    titles = {"place_order": "Order latency", "browse": "Catalogue read latency"}
+    metrics = [metric for metric in result.metrics.values() if metric.operation]
+    titles = {m.operation: m.words.removesuffix(" p50") for m in metrics}
+    if len(measured := result.workload.counted) == 1:
+        titles = {measured[0]: f"{result.terms.subject} latency", **titles}
     several = len(result.load_names) > 1
     return [
         charts.percentile_chart(
@@ -449,42 +487,44 @@ def _costs(result: RunResult) -> Section:
     return Section("Resources", blocks, published=True)
 
 
-def count_cell(verdicts: Sequence[OrderVerdict | None], kind: str) -> Cell:
+def count_cell(
+    verdicts: Sequence[OrderVerdict | None], kind: str, terms: Terms = SHOP_TERMS
+) -> Cell:
     """Return a table cell with the number of orders that have the error `kind` (such as
     "lost"), summed over all trials.
     """
     if None in verdicts:
-        return Cell("not read back", None, "bad")
-    return _count(sum(len(getattr(verdict, kind)) for verdict in verdicts))
+        return Cell(terms.unaudited, None, "bad")
+    return _count(sum(len(getattr(one, kind)) for one in verdicts))
 
 
 def _orders(result: RunResult) -> Section:
-    rows: list[Row] = []
+    is_shop, rows = result.workload.is_builtin, list[Row]()
+    title = "Order audit" if is_shop else "Audit"
+    if not is_shop and not any(t.orders for one in result.measured for t in one.trials):
+        return Section(title, [Text(verdict(result))])
+    errors = [kind for kind in WRONG if is_shop or kind != "altered"]
     for target in result.measured:
         verdicts = [trial.orders for trial in target.trials]
         read = [found for found in verdicts if found is not None]
-        rows.append(
-            [
-                target.name,
-                number_cell(sum(found.acknowledged for found in read)),
-                number_cell(sum(found.there for found in read)),
-                *[count_cell(verdicts, kind) for kind in WRONG],
-                number_cell(sum(len(found.recovered) for found in read)),
-                number_cell(sum(len(found.unknown) for found in read)),
-            ]
-        )
-    header = (
-        *("target", "acknowledged", "stored", "lost", "duplicated", "unexpected"),
-        *("altered", "recovered", "unknown"),
-    )
+        cells = [
+            number_cell(sum(found.acknowledged for found in read)),
+            number_cell(sum(found.there for found in read)),
+            *[count_cell(verdicts, kind, result.terms) for kind in errors],
+            number_cell(sum(len(found.recovered) for found in read)),
+            number_cell(sum(len(found.unknown) for found in read)),
+        ]
+        if not (read or is_shop):
+            cells = [Cell(result.terms.unaudited, -1.0, "note")] * len(cells)
+        rows.append([target.name, *cells])
+    header = ("target", "acknowledged", "stored", *errors, "recovered", "unknown")
     meaning = Text(
         "Lost: acknowledged but not stored. Recovered: stored although the client got "
         "no response. Unknown: no response, and not stored.",
         "soft",
     )
-    blocks: list[Block] = [Table(header, rows), meaning]
-    blocks.append(Folded("Every check", [_check_table(result)]))
-    return Section("Order audit", blocks)
+    checks = Folded("Every check", [_check_table(result)])
+    return Section(title, [Table(header, rows), meaning, checks])
 
 
 def _check_table(result: RunResult) -> Table:
@@ -533,7 +573,7 @@ def _rejected(result: RunResult) -> Table:
 
 
 def _method(result: RunResult) -> Section:
-    primary = ", ".join(FIGURE_NAMES[name] for name in result.scenario.primary)
+    primary = ", ".join(_primary_names(result))
     machine = "Coordinating machine" if cluster_of(result) else "Machine"
     return Section(
         "Method",
@@ -548,6 +588,19 @@ def _method(result: RunResult) -> Section:
         ],
         published=True,
     )
+
+
+def _primary_names(result: RunResult) -> list[str]:
+    """Name the scenario's primary metrics that apply to the workload."""
+    workload, terms, names = result.workload, result.terms, FIGURE_NAMES
+    if not workload.is_builtin:
+        names = names | {
+            "place_order_latency_ms": f"{terms.one} latency",
+            "browse_latency_ms": "read latency" * has_other_reads(workload),
+            "cpu_ms_per_order": f"CPU per {terms.one}",
+            "orders_lost": f"{terms.many} lost" * bool(workload.writes),
+        }
+    return [names[name] for name in result.scenario.primary if names[name]]
 
 
 def _trial_table(result: RunResult) -> Table:
@@ -684,15 +737,16 @@ def _placed(
 
 def places_table(result: RunResult) -> Table:
     """Return a table of each target's latencies in each region."""
-    header = ["region"]
+    header, has_reads = ["region"], has_other_reads(result.workload)
     for target in result.measured:
-        header += [f"{target.name}: read", "order"]
+        first, *others = ["read"] * has_reads + [result.terms.one]
+        header += [f"{target.name}: {first}", *others]
         header += ["sessions served after the fault"] * _has_faults(target)
     rows: list[Row] = []
     for at, site in enumerate(result.scenario.sites):
         row: list[Cell | str] = [site.name]
         for target in result.measured:
-            for wait in ("look_ms", "order_ms"):
+            for wait in ["look_ms"] * has_reads + ["order_ms"]:
                 ms = _wait_ms(result, target, at, wait)
                 row.append(Cell(milliseconds(ms), ms))
             if _has_faults(target):
@@ -709,7 +763,8 @@ def place_lines(result: RunResult) -> list[str]:
             f"{target.name} {milliseconds(_wait_ms(result, target, at))}"
             for target in result.measured
         )
-        lines.append(f"Order latency p50 from {site.name}: {', '.join(waits)}")
+        latency = f"{result.terms.subject} latency"
+        lines.append(f"{latency} p50 from {site.name}: {', '.join(waits)}")
     return lines
 
 
@@ -752,8 +807,8 @@ def _map(result: RunResult, table: Table) -> Chart:
         name = escape(plain_name(target))
         maps += f'<div><h4>{name}</h4><div data-map="{drawn}"></div></div>'
     return Chart(
-        "Order latency by region",
-        "Median order latency, and the components in each region.",
+        f"{result.terms.subject} latency by region",
+        f"Median {result.terms.one} latency, and the components in each region.",
         f'<div class="pictures">{maps}</div>'
         f'<script type="module">{script}{DRAW_MAPS}</script>',
         table,

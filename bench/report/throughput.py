@@ -14,6 +14,9 @@ from chandlery.bench.analysis.sweep import (
     capacity_from,
     undecided_reason,
 )
+from chandlery.bench.analysis.terms import (
+    terms_of,
+)
 from chandlery.bench.results.allowance import QUOTA, Allowance
 from chandlery.bench.results.document import NOT_MEASURED, number, plural
 from chandlery.bench.workload.scenario import Scenario
@@ -92,7 +95,9 @@ def throughput_cell(
 def sweep_line(scenario: Scenario, probes: Sequence[ProbeResult]) -> str:
     """Return the progress line for a load sweep that has just ended."""
     text = _result_text(scenario, probes, math.inf)
-    line = text if text == NOT_MEASURED else f"{text} orders/s"
+    line = (
+        text if text == NOT_MEASURED else f"{text} {terms_of(scenario.workload).rate}"
+    )
     limit = _limit_text(scenario, probes)
     return f"{line}; limited by: {limit}" if limit else line
 
@@ -161,7 +166,8 @@ def ranking_sentence(result: RunResult) -> str:
     others = (c.refused_per_s or math.inf for c, one in ranges if one is not target)
     if max(others) > best.orders_per_s:
         return ""
-    said = f"{target.name} had the highest throughput: {range_text(best)} orders/s"
+    rate = f"{range_text(best)} {result.terms.rate}"
+    said = f"{target.name} had the highest throughput: {rate}"
     if servers := servers_of(target):
         size = cores_text(servers[0].allowance or 0.0)
         said += f", on {plural(len(servers), 'server')} of {size}"

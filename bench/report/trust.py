@@ -15,8 +15,11 @@ from dataclasses import dataclass
 
 from chandlery.bench.analysis.advice import is_bft, liars_survived, validators_of
 from chandlery.bench.analysis.run import RunResult
+from chandlery.bench.analysis.terms import terms_of
 from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.document import Table, listed
+from chandlery.bench.workload.profile import WorkloadProfile
+from chandlery.bench.workload.shop import SHOP
 
 # Roles that are not a single point of failure even with one instance. If the cache
 # fails, reads go to the database and are only slower.
@@ -69,19 +72,23 @@ def colluders_needed(validators: int) -> tuple[int, int]:
     return validators - quorum(validators) + 1, 2 * quorum(validators) - validators
 
 
-def weakness(descriptor: Descriptor, is_verified: bool) -> str:
+def weakness(
+    descriptor: Descriptor, is_verified: bool, workload: WorkloadProfile = SHOP
+) -> str:
     """Describe the harm that dishonest operators of a deployment can do."""
-    count = validators_of(descriptor)
+    count, terms = validators_of(descriptor), terms_of(workload)
     if descriptor.world == "central" or count == 1:
-        return "the operator can rewrite or drop any order"
+        stored = terms.one if workload.writes else "data"
+        return f"the operator can rewrite or drop any {stored}"
     if not count:
         return "its operators are unknown"
     if not is_bft(descriptor):
         return f"any one of {count} validators can replace an acknowledged block"
     halt, fork = colluders_needed(count)
     also = "" if halt == fork else f"{fork} can "
+    censored = terms.many if workload.writes else "transactions"
     text = (
-        f"{halt} of {count} validators can halt the chain or censor orders, and "
+        f"{halt} of {count} validators can halt the chain or censor {censored}, and "
         f"{also}finalize conflicting blocks"
     )
     return text if is_verified else f"{text}; clients did not verify RPC responses"
@@ -98,9 +105,10 @@ def _crashes_tolerated(descriptor: Descriptor) -> str:
 def trust_table(result: RunResult) -> Table:
     """Return a table of the trust assumptions of every benchmarked deployment."""
     known = [(t.name, trust_of(t.descriptor)) for t in result.targets if t.descriptor]
+    noun = result.terms.one if result.workload.writes else "write"
     header = (
         *("target", "who must be trusted", "failures tolerated"),
-        *("Byzantine operators tolerated", "durability of an acknowledged order"),
+        *("Byzantine operators tolerated", f"durability of an acknowledged {noun}"),
     )
     rows = [[name, t.operators, t.crash, t.liar, t.durability] for name, t in known]
     return Table(header, rows, sortable=False)

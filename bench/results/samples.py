@@ -1,7 +1,7 @@
 """The raw samples of a trial, and their line-based files."""
 
 import gzip
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, fields
 from enum import StrEnum
 from operator import attrgetter
@@ -247,6 +247,14 @@ class Audit:
     stock_taken: int | None
     stock_lowest: int | None
     witnesses: tuple[Witness, ...] = ()
+
+    @classmethod
+    def of_keys(cls, keys: Iterable[str], witnesses: Iterable[Witness] = ()) -> "Audit":
+        """Return the audit of a read-back that gave one idempotency key for each time
+        that a write was applied.
+        """
+        applied = tuple(OrderFact(key, key, -1, "applied", 0, 0) for key in keys)
+        return cls(applied, None, None, None, tuple(witnesses))
 
 
 def audit_json(audit: Audit) -> dict[str, Any]:

@@ -23,7 +23,9 @@ from chandlery.bench.workload.fault_kinds import (
     kinds_for,
     kinds_requiring,
 )
+from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.settings import SHIPPED as SHIPPED
+from chandlery.bench.workload.shop import SHOP
 from chandlery.common.settings import OneOf, Within
 
 if TYPE_CHECKING:
@@ -493,6 +495,7 @@ class Scenario:
     hosts: tuple[HostChoice, ...] = ()
     first_port: int = FIRST_PORT
     externals: tuple[External, ...] = ()
+    workload: WorkloadProfile = SHOP
 
     @property
     def sweep_objective(self) -> Objective:
@@ -516,16 +519,17 @@ class Scenario:
 
     @property
     def orders_per_session(self) -> float:
-        """Average number of orders per session."""
+        """Average number of the workload's counted operations per session."""
         weight = sum(kind.weight for kind in self.sessions)
-        placed = sum(k.weight * k.steps.count("place_order") for k in self.sessions)
-        return placed / weight
+        counted = self.workload.counted
+        steps = ((k.weight, step) for k in self.sessions for step in k.steps)
+        return sum(share for share, step in steps if step in counted) / weight
 
     @property
     def operations(self) -> tuple[str, ...]:
         """The operations that any session performs, in the canonical order."""
         used = {step for kind in self.sessions for step in kind.steps}
-        return tuple(name for name in OPERATIONS if name in used)
+        return tuple(name for name in self.workload.names if name in used)
 
 
 DECLARED = Load("declared", None, None, with_fault=True)

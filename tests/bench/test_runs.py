@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.cost import COST_FILE, CostResult, load_prices, save
-from chandlery.bench.analysis.run import BY_NAME, RunResult, analyse_run
+from chandlery.bench.analysis.metrics import BY_NAME
+from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.statistics import Finding, Interval, Verdict
 from chandlery.bench.commands.runs import (
     Difference,

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.run import BY_NAME, values_of
+from chandlery.bench.analysis.metrics import BY_NAME, values_of
 from chandlery.bench.analysis.statistics import Finding, compare
 from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.results.history import read_trial

@@ -380,7 +380,7 @@ class Picture {
       element.style.left = `${x * 100}%`;
       element.style.top = `${y * 100}%`;
       set(element, "class", `part ${part.kind} ${part.state}${part.big ? " big" : ""}`);
-      if (part.kind === "people") showPeople(element, shoppers, room);
+      if (part.kind === "people") showPeople(element, shoppers, room, part.label);
       else showPart(element, part);
     }
     this.dropAllBut(this.parts, new Set(parts.map(({ id }) => id)), (element) => element);
@@ -487,7 +487,7 @@ function showPart(element, part) {
 }
 
 // Draws one person per waiting shopper, and at least three.
-function showPeople(element, shoppers, room) {
+function showPeople(element, shoppers, room, name = "Shoppers") {
   const [icon, label] = element.children;
   const { bought = 0, waiting = 0, left = 0, earlier = 0 } = shoppers ?? {};
   const count = Math.max(3, Math.min(Math.floor(room / PERSON_WIDE), waiting));
@@ -502,7 +502,7 @@ function showPeople(element, shoppers, room) {
   const lately = left - earlier;
   const gone = [lately && `${lately.toLocaleString("en")} gave up`];
   gone.push(earlier && `${earlier.toLocaleString("en")} ${lately ? "" : "gave up "}earlier`);
-  write(label.firstElementChild, shoppers ? `${bought.toLocaleString("en")} bought` : "Shoppers");
+  write(label.firstElementChild, shoppers ? `${bought.toLocaleString("en")} bought` : name);
   write(label.lastElementChild, gone.filter(Boolean).map((words) => `, ${words}`).join(""));
 }
 

@@ -7,14 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from chandlery.bench.analysis.run import (
-    BY_NAME,
-    RunResult,
-    analyse_run,
-    interval_of,
-    pooled,
-    values_of,
-)
+from chandlery.bench.analysis.metrics import BY_NAME, interval_of, pooled, values_of
+from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.statistics import Finding
 from chandlery.bench.analysis.trial import Gate
 from chandlery.bench.report.answer import answer

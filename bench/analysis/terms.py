@@ -1,0 +1,88 @@
+"""The words with which results describe a workload, taken from its stored profile.
+
+    terms = terms_of(scenario.workload)
+    f"{terms.count(3)} at 5 {terms.rate}"  # "3 transfers at 5 transfers/s"
+
+Fields and stored keys that are named after orders, such as `goodput_orders_per_s`, are
+about the counted operations of any workload. Only text uses the workload's own words.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from chandlery.bench.workload.profile import NO_READ_BACK, WorkloadProfile
+from chandlery.bench.workload.shop import SHOP
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The words for a workload's counted operations."""
+
+    one: str
+    many: str
+    client: str
+    """The word for somebody who waits for a counted operation."""
+    subject: str
+    """The first word of a latency's label: the noun, or the only operation's name."""
+    unaudited: str
+    """What reports show instead of a number of losses if nothing was read back."""
+
+    @property
+    def rate(self) -> str:
+        """The unit of throughput, such as "orders/s"."""
+        return f"{self.many}/s"
+
+    def count(self, number: int, adjective: str = "") -> str:
+        """Format a count, as in "1 order" or "1,000 acknowledged orders"."""
+        noun = self.one if number == 1 else self.many
+        return " ".join(filter(None, (f"{number:,}", adjective, noun)))
+
+
+def terms_of(workload: WorkloadProfile) -> Terms:
+    """Return the words that reports use for a workload."""
+    one, many = printable(workload.noun), printable(workload.plural)
+    if workload.is_builtin:
+        return Terms(one, many, "buyer", capitalized(one), "not read back")
+    subject = workload.counted[0] if len(workload.counted) == 1 else capitalized(one)
+    return Terms(one, many, "client", printable(subject), "not audited")
+
+
+def operation_label(workload: WorkloadProfile, operation: str) -> str:
+    """Return an operation's name as reports show it."""
+    return operation.replace("_", " ") if workload.is_builtin else printable(operation)
+
+
+def has_counted(workload: WorkloadProfile, operations: Iterable[str]) -> bool:
+    """Return whether any of the operations counts towards the workload's throughput."""
+    return any(name in workload.counted for name in operations)
+
+
+def has_other_reads(workload: WorkloadProfile) -> bool:
+    """Return whether a workload has reads in addition to its counted operations."""
+    return bool(workload.main_read) and workload.main_read not in workload.counted
+
+
+def why_not_audited(workload: WorkloadProfile) -> str:
+    """Return why a workload has no audit at all, or "" if it has one."""
+    if workload.audited:
+        return ""
+    return NO_READ_BACK if workload.writes else "the workload has no writes"
+
+
+def unaudited_writes(workload: WorkloadProfile) -> list[str]:
+    """Return the counted writes that the audit does not look for."""
+    unaudited = {*workload.counted} - {*workload.audited}
+    return [printable(name) for name in workload.writes if name in unaudited]
+
+
+def capitalized(text: str) -> str:
+    """Capitalize the first letter, and leave the others as they are."""
+    return text[:1].upper() + text[1:]
+
+
+def printable(text: str) -> str:
+    """Replace control characters, which could steer a terminal, with spaces."""
+    return "".join(letter if letter.isprintable() else " " for letter in text)
+
+
+SHOP_TERMS = terms_of(SHOP)
