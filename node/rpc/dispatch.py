@@ -17,7 +17,7 @@ import asyncio
 import logging
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
@@ -122,7 +122,7 @@ class Dispatcher:
         bulk: Mapping[str, BulkHandler] | None = None,
     ) -> None:
         self._methods = dict(methods)
-        self._max_batch = max_batch
+        self.max_batch = max_batch
         self._bulk = {n: each for n, each in (bulk or {}).items() if n in methods}
         self.requests: dict[str, int] = {}
         """Requests answered, by method; a counter for the metrics."""
@@ -158,7 +158,7 @@ class Dispatcher:
             message = None
         if not isinstance(message, list) or not message:
             return _summary_of([message], is_batch=False)
-        if len(message) > self._max_batch:
+        if len(message) > self.max_batch:
             return _summary_of(message[:MAX_REFUSED_IDS], is_batch=True)
         return _summary_of(message, is_batch=True)
 
@@ -184,13 +184,25 @@ class Dispatcher:
             return None if answer is None else _encode(answer)
         if not request:
             return error_answer(INVALID_REQUEST, "empty batch")
-        if len(request) > self._max_batch:
-            words = f"batch too large: {len(request)}, at most {self._max_batch}"
+        if len(request) > self.max_batch:
+            words = f"batch too large: {len(request)}, at most {self.max_batch}"
             summary = _summary_of(request[:MAX_REFUSED_IDS], is_batch=True)
             return summary.refusal(RpcError(INVALID_REQUEST, words))
-        return await self._answer_batch(_Batch(request, extra, proceed))
+        batch = _Batch(request, extra, proceed)
+        await self._answer_batch(batch)
+        return join_responses(batch.responses)
 
-    async def _answer_batch(self, batch: "_Batch") -> bytes | None:
+    async def answer_calls(
+        self, body: bytes, calls: Sequence[int], extra: Methods | None, proceed: Proceed
+    ) -> list[bytes]:
+        """Answer only the requests at the indices `calls` of a batch that `summarize`
+        has parsed. Return one encoded response per index, empty for a notification.
+        """
+        batch = _Batch(_requests_at(body, calls), extra, proceed)
+        await self._answer_batch(batch)
+        return batch.responses
+
+    async def _answer_batch(self, batch: "_Batch") -> None:
         groups: dict[str | int, list[int]] = {}
         for at, request in enumerate(batch.requests):
             await batch.proceed()
@@ -208,7 +220,6 @@ class Dispatcher:
                     if number % STARTED_TOGETHER == 0:
                         await asyncio.sleep(0)
                         await batch.proceed()
-        return batch.encoded()
 
     def _group_of(self, request: Any) -> str:
         """Return a key that says how to run a request within its batch.
@@ -332,7 +343,7 @@ class _Batch:
         self.requests = requests
         self.extra = extra
         self.proceed = proceed
-        self._parts: list[bytes] = [b""] * len(requests)
+        self.responses: list[bytes] = [b""] * len(requests)
         self._bytes = 0
 
     @property
@@ -344,7 +355,7 @@ class _Batch:
         """Give an error response to the requests whose batch indices are in `part`."""
         for at in part:
             if _expects_answer(self.requests[at]):
-                self._parts[at] = _encode(_failure(_id_of(self.requests[at]), error))
+                self.responses[at] = _encode(_failure(_id_of(self.requests[at]), error))
 
     def put(self, at: int, answer: dict[str, Any] | None) -> None:
         """Store the response to the request at index `at` of the batch. `answer` is
@@ -357,12 +368,25 @@ class _Batch:
         if self.is_full:
             error = RpcError(BATCH_TOO_LARGE, "response too large")
             part = _encode(_failure(_id_of(self.requests[at]), error))
-        self._parts[at] = part
+        self.responses[at] = part
 
-    def encoded(self) -> bytes | None:
-        """Return the encoded response, or None if there are only notifications."""
-        given = [part for part in self._parts if part]
-        return b"[" + b",".join(given) + b"]" if given else None
+
+def refuse_calls(body: bytes, calls: Sequence[int], error: RpcError) -> list[bytes]:
+    """Like `Dispatcher.answer_calls`, but fail each request without running it."""
+    batch = _Batch(_requests_at(body, calls), None, _never_wait)
+    batch.fail(list(range(len(calls))), error)
+    return batch.responses
+
+
+def join_responses(responses: Iterable[bytes]) -> bytes | None:
+    """Return the response to a batch, or None if it held only notifications."""
+    given = [response for response in responses if response]
+    return b"[" + b",".join(given) + b"]" if given else None
+
+
+def _requests_at(body: bytes, calls: Sequence[int]) -> list[Any]:
+    requests = orjson.loads(body)
+    return [requests[at] for at in calls]
 
 
 _SCALAR = rb'(?:"[^"\\]{0,256}"|-?[0-9]{1,18})'

@@ -6,21 +6,34 @@ A message is a single request or a batch. Each request in it costs one token of 
 client's rate limit. The message is then queued with a priority that depends on its
 methods (see `scheduler.py`). If a message is refused, each request gets error -32005
 with its own id, because clients match responses to requests only by id.
+
+A node queues the transactions of a batch separately from its reads. The reads therefore
+cannot delay the transactions, and the transactions cannot promote the reads. The dev
+chain does not split batches, because their order matters there: one call may fund the
+sender of the next.
 """
 
+import asyncio
 import math
 from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
 from chandlery.common.timing import Buckets
-from chandlery.node.rpc.dispatch import Dispatcher, Methods, Summary
+from chandlery.node.rpc.dispatch import (
+    Dispatcher,
+    Methods,
+    Summary,
+    join_responses,
+    refuse_calls,
+)
 from chandlery.node.rpc.errors import LIMIT_EXCEEDED, RpcError
 from chandlery.node.rpc.scheduler import (
     Priority,
     RequestScheduler,
     Ticket,
     priority_of,
+    urgent_calls,
 )
 
 MAX_BUCKETS = 4_096
@@ -130,11 +143,63 @@ class RequestGate:
             # client retry fast enough to saturate the event loop.
             await self.scheduler.admit(Ticket(Priority.READ))
             return self._refusal(summary, "rate", math.ceil(wait_s))
+        if groups := self._split(summary):
+            return await self._answer_split(body, summary, groups, extra)
         ticket = Ticket(priority_of(summary.methods))
         if not await self.scheduler.admit(ticket):
             return self._refusal(summary, "overload")
         proceed = partial(self.scheduler.proceed, ticket)
-        answer = await self._dispatcher.answer(body, extra, proceed)
+        return self._reply(summary, await self._dispatcher.answer(body, extra, proceed))
+
+    def _split(self, summary: Summary) -> list[list[int]]:
+        """Return the indices of a batch's urgent calls and those of its other calls, or
+        an empty list if the message is queued as a whole.
+        """
+        count = len(summary.methods)
+        if not self.scheduler.sheds_load or not 1 < count <= self._dispatcher.max_batch:
+            return []
+        urgent = urgent_calls(summary.methods)
+        if not 0 < len(urgent) < count:
+            return []
+        return [sorted(urgent), [at for at in range(count) if at not in urgent]]
+
+    async def _answer_split(
+        self,
+        body: bytes,
+        summary: Summary,
+        groups: list[list[int]],
+        extra: Methods | None,
+    ) -> Reply:
+        """Queue each group of a batch's calls at its own priority.
+
+        If only one group is refused, the reply does not ask for a retry, because the
+        client would then send the accepted transactions again.
+        """
+        responses = [b""] * len(summary.methods)
+        refused: list[list[int]] = []
+
+        async def answer_group(calls: list[int]) -> None:
+            ticket = Ticket(priority_of(summary.methods[at] for at in calls))
+            if not await self.scheduler.admit(ticket):
+                refused.append(calls)
+                return
+            proceed = partial(self.scheduler.proceed, ticket)
+            found = await self._dispatcher.answer_calls(body, calls, extra, proceed)
+            for at, response in zip(calls, found, strict=True):
+                responses[at] = response
+
+        async with asyncio.TaskGroup() as tasks:
+            for calls in groups:
+                tasks.create_task(answer_group(calls))
+        if len(refused) == len(groups):
+            return self._refusal(summary, "overload")
+        for calls in refused:
+            errors = refuse_calls(body, calls, self._count_refusal("overload"))
+            for at, response in zip(calls, errors, strict=True):
+                responses[at] = response
+        return self._reply(summary, join_responses(responses))
+
+    def _reply(self, summary: Summary, answer: bytes | None) -> Reply:
         if answer is not None and not self.responses.fits(answer):
             return self._refusal(summary, "response_memory")
         return Reply(answer)
@@ -171,6 +236,9 @@ class RequestGate:
         return wait_s
 
     def _refusal(self, summary: Summary, reason: str, retry_after_s: int = 1) -> Reply:
+        return Reply(summary.refusal(self._count_refusal(reason)), retry_after_s)
+
+    def _count_refusal(self, reason: str) -> RpcError:
+        """Count a refusal for the metrics, and return its error."""
         self.refusals[reason] += 1
-        error = RpcError(LIMIT_EXCEEDED, REFUSALS[reason])
-        return Reply(summary.refusal(error), retry_after_s)
+        return RpcError(LIMIT_EXCEEDED, REFUSALS[reason])

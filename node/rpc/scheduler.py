@@ -16,7 +16,7 @@ are refused after the shorter INTERVAL_S.
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 from heapq import heappop, heappush
 from itertools import count
@@ -67,21 +67,55 @@ PRIORITIES = {
     "eth_getTransactionReceipt": Priority.POLL,
     "eth_getBlockReceipts": Priority.POLL,
     "qbft_getReceiptProof": Priority.POLL,
-    # The next two methods get the same priority as receipt polls. The ethers library
-    # batches both methods with each transaction that it sends. It also polls
-    # eth_blockNumber while it waits for a receipt.
+    # The ethers library calls the next two methods while it waits for a receipt.
     "eth_blockNumber": Priority.POLL,
     "eth_chainId": Priority.POLL,
     # Prioritise the status method, which operators need most during an overload.
     "qbft_status": Priority.POLL,
 }
+CHEAP_READS = (
+    "eth_blockNumber",
+    "eth_chainId",
+    "eth_getTransactionCount",
+    "eth_gasPrice",
+    "eth_maxPriorityFeePerGas",
+    "net_version",
+)
+"""The reads that may share the priority of a transaction in their batch, in order of
+preference. The ethers library batches the first two with a transaction, and reports the
+transaction as failed if either of them fails.
+"""
+MAX_PROMOTED_READS = 4
+"""Maximum number of cheap reads per batch that get the priority of a transaction."""
+
+
+def urgent_calls(methods: Sequence[str]) -> set[int]:
+    """Return the indices of the calls in a batch that have the priority of a
+    transaction. These are its transactions and, if it has any, a few cheap reads.
+    """
+    transactions = {
+        at
+        for at, name in enumerate(methods)
+        if PRIORITIES.get(name) is Priority.TRANSACTION
+    }
+    if not transactions:
+        return transactions
+    cheap = sorted(
+        (CHEAP_READS.index(name), at)
+        for at, name in enumerate(methods)
+        if name in CHEAP_READS
+    )
+    return transactions.union(at for _, at in cheap[:MAX_PROMOTED_READS])
 
 
 def priority_of(methods: Iterable[str]) -> Priority:
-    """Return the priority of a request or batch, given its method names. A batch gets
-    the priority of its least urgent request.
+    """Return the priority of calls that are queued together, given their method names.
+    It is the priority of the least urgent call.
     """
-    found = (PRIORITIES.get(name, Priority.READ) for name in methods)
+    names = list(methods)
+    if len(names) > 1 and len(urgent_calls(names)) == len(names):
+        return Priority.TRANSACTION
+    found = (PRIORITIES.get(name, Priority.READ) for name in names)
     return max(found, default=Priority.READ)
 
 
@@ -120,7 +154,7 @@ class RequestScheduler:
         """`on_lag` is called with the duration in seconds of each event loop iteration
         in which requests were served.
         """
-        self._sheds_load = sheds_load
+        self.sheds_load = sheds_load
         self._on_lag = on_lag
         self._queues: list[list[_Entry]] = [[] for _ in Priority]
         self._waiting = [0 for _ in Priority]
@@ -182,7 +216,7 @@ class RequestScheduler:
     def _has_expired(self, ticket: Ticket) -> bool:
         is_shed = ticket.priority is Priority.READ and self.is_overloaded
         limit_s = INTERVAL_S if is_shed else MAX_QUEUE_DELAY_S
-        return self._sheds_load and time.monotonic() - ticket.arrived_s > limit_s
+        return self.sheds_load and time.monotonic() - ticket.arrived_s > limit_s
 
     def _has_time(self) -> bool:
         """Return whether JSON-RPC requests have time left in the current event loop

@@ -63,7 +63,7 @@ def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
 def test_a_batch_has_the_priority_of_its_lowest_member() -> None:
     assert priority_of(["eth_sendRawTransaction"]) is Priority.TRANSACTION
     of_ethers = ["eth_blockNumber", "eth_sendRawTransaction", "eth_chainId"]
-    assert priority_of(of_ethers) is Priority.POLL
+    assert priority_of(of_ethers) is Priority.TRANSACTION
     assert priority_of(["eth_sendRawTransaction", "eth_call"]) is Priority.READ
     assert priority_of([""]) is Priority.READ
 

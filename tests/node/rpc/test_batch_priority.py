@@ -1,0 +1,181 @@
+"""Tests of how a node queues a batch that contains both transactions and reads."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from typing import Any, cast
+
+import aiohttp
+import pytest
+
+from chandlery.node.config import RpcConfig
+from chandlery.node.rpc.dispatch import Dispatcher
+from chandlery.node.rpc.gate import RequestGate
+from chandlery.node.rpc.scheduler import (
+    MAX_PROMOTED_READS,
+    Priority,
+    RequestScheduler,
+    Ticket,
+    urgent_calls,
+)
+from chandlery.node.rpc.server import RpcServer
+from tests.node.rpc.test_access import Quiet
+
+SEND = "eth_sendRawTransaction"
+OF_ETHERS = ["eth_blockNumber", SEND, "eth_chainId"]
+MAX_BATCH = 50
+Post = Callable[[Any], Awaitable[Any]]
+
+
+class HeldScheduler(RequestScheduler):
+    """A scheduler that refuses the priorities in `refused`, and holds everything except
+    transactions until `released` is set.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(sheds_load=True)
+        self.refused: set[Priority] = set()
+        self.released = asyncio.Event()
+
+    async def admit(self, ticket: Ticket) -> bool:
+        if ticket.priority in self.refused:
+            return False
+        if ticket.priority is not Priority.TRANSACTION:
+            await self.released.wait()
+        return True
+
+
+class Node:
+    """A gate whose methods return their own name. `ran` lists the calls in order."""
+
+    def __init__(self, scheduler: RequestScheduler) -> None:
+        self.ran: list[str] = []
+        self.has_transaction = asyncio.Event()
+        names = (*OF_ETHERS, "eth_call", "eth_getTransactionCount")
+        methods = {name: partial(self._run, name) for name in names}
+        self.dispatcher = Dispatcher(methods, MAX_BATCH)
+        self.gate = RequestGate(self.dispatcher, 100_000, scheduler)
+
+    async def _run(self, name: str, _: Any) -> str:
+        self.ran.append(name)
+        if name == SEND:
+            self.has_transaction.set()
+        return name
+
+
+def batch(*methods: str) -> list[Any]:
+    return [{"jsonrpc": "2.0", "id": n, "method": m} for n, m in enumerate(methods)]
+
+
+def outcomes(responses: list[Any]) -> list[Any]:
+    return [each.get("result") or each["error"]["code"] for each in responses]
+
+
+@pytest.fixture
+def scheduler() -> HeldScheduler:
+    return HeldScheduler()
+
+
+@pytest.fixture
+def node(scheduler: HeldScheduler) -> Node:
+    return Node(scheduler)
+
+
+@pytest.fixture(params=["http", "websocket"])
+async def post(
+    request: pytest.FixtureRequest, node: Node, scheduler: HeldScheduler
+) -> AsyncIterator[Post]:
+    backend, config = cast("Any", Quiet()), RpcConfig(port=0)
+    server = RpcServer(backend, node.dispatcher, config, gate=node.gate)
+    await server.start()
+    url = f"http://127.0.0.1:{server.port}/"
+
+    async def over_http(message: Any) -> Any:
+        async with session.post(url, json=message) as response:
+            return await response.json()
+
+    async def over_websocket(message: Any) -> Any:
+        await socket.send_json(message)
+        return await socket.receive_json()
+
+    scheduler.released.set()  # The WebSocket handshake is queued as a read.
+    async with aiohttp.ClientSession() as session, session.ws_connect(url) as socket:
+        scheduler.released.clear()
+        yield over_http if request.param == "http" else over_websocket
+    await server.stop()
+
+
+async def test_the_batch_of_ethers_is_answered_while_all_reads_wait(post: Post) -> None:
+    assert outcomes(await post(batch(*OF_ETHERS))) == OF_ETHERS
+
+
+async def test_a_transaction_runs_while_the_expensive_reads_of_its_batch_wait(
+    post: Post, node: Node, scheduler: HeldScheduler
+) -> None:
+    methods = ["eth_call", *OF_ETHERS, "eth_call"]
+    answering = asyncio.ensure_future(post(batch(*methods)))
+    await node.has_transaction.wait()
+    assert "eth_call" not in node.ran
+    scheduler.released.set()
+    responses = await answering
+    assert outcomes(responses) == methods
+    assert [each["id"] for each in responses] == list(range(len(methods)))
+
+
+async def test_overload_sheds_the_reads_of_a_batch_but_not_its_transaction(
+    post: Post, node: Node, scheduler: HeldScheduler
+) -> None:
+    scheduler.refused = {Priority.READ}
+    counts = ["eth_getTransactionCount"] * 40
+    found = outcomes(await post(batch("eth_call", *counts, *OF_ETHERS)))
+    assert (found[0], found[-3:]) == (-32005, OF_ETHERS)
+    assert len(node.ran) == 1 + MAX_PROMOTED_READS == len(found) - found.count(-32005)
+    assert node.gate.refusals == {"overload": 1}
+
+
+@pytest.mark.parametrize(
+    ("refused", "retry_after_s"), [({Priority.READ}, 0), (set(Priority), 1)]
+)
+async def test_a_retry_is_requested_only_if_no_call_of_the_batch_ran(
+    node: Node, scheduler: HeldScheduler, refused: set[Priority], retry_after_s: int
+) -> None:
+    scheduler.refused = refused
+    reply = await node.gate.answer(json.dumps(batch(SEND, "eth_call")).encode(), "")
+    assert reply.retry_after_s == retry_after_s
+    assert node.ran == ([] if retry_after_s else [SEND])
+
+
+async def test_a_split_batch_handles_notifications_and_invalid_requests(
+    post: Post, scheduler: HeldScheduler
+) -> None:
+    scheduler.released.set()
+    silent = [{"jsonrpc": "2.0", "method": name} for name in (SEND, "eth_call")]
+    assert outcomes(await post([*silent, 7, *batch(SEND)])) == [-32600, SEND]
+
+
+async def test_an_oversized_batch_runs_no_transaction(
+    post: Post, node: Node, scheduler: HeldScheduler
+) -> None:
+    scheduler.released.set()
+    found = outcomes(await post(batch(SEND, *["eth_call"] * MAX_BATCH)))
+    assert (set(found), node.ran) == ({-32600}, [])
+
+
+async def test_a_batch_overtakes_queued_reads_in_the_real_scheduler() -> None:
+    node = Node(RequestScheduler(sheds_load=True))
+    messages = [*batch(*["eth_call"] * 200), batch("eth_call", *OF_ETHERS)]
+    await asyncio.gather(
+        *(node.gate.answer(json.dumps(each).encode(), "") for each in messages)
+    )
+    assert node.ran.index(SEND) < 100
+
+
+async def test_a_batch_keeps_its_order_where_no_load_is_shed() -> None:
+    node = Node(RequestScheduler())
+    await node.gate.answer(json.dumps(batch("eth_call", SEND)).encode(), "")
+    assert node.ran == ["eth_call", SEND]
+
+
+def test_cheap_reads_are_not_urgent_without_a_transaction() -> None:
+    assert urgent_calls(["eth_blockNumber", "eth_chainId"]) == set()
