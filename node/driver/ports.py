@@ -151,7 +151,7 @@ class BlockStore(Protocol):
         ...
 
     def append(self, final: FinalBlock) -> None:
-        """Durably append the next final block. Delete the blocks that `put_body` stored
+        """Durably append the next final block. Forget the blocks that `put_body` stored
         for this height or lower ones. Raises StorageFailed and DiskFull.
         """
         ...

@@ -17,6 +17,7 @@ from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_store import (
     BLOCKS_FILE,
     HEADER_UP_TO,
+    LIVE_BODIES,
     connect,
     damaged,
     export_preimages,
@@ -71,7 +72,7 @@ class BlockExport:
 
     def bodies(self) -> list[tuple[int, Hash32, bytes]]:
         """Return the height, hash and encoding of each prepared, unfinalized block."""
-        return self._rows("SELECT height, digest, block FROM bodies")
+        return self._rows(f"SELECT height, digest, block FROM {LIVE_BODIES}")
 
     def evidence(self) -> list[bytes]:
         """Return the encoded evidence of double signing."""

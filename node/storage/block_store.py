@@ -417,9 +417,12 @@ CREATE TABLE blocks (
     receipts BLOB NOT NULL,
     block BLOB NOT NULL
 );
-CREATE TABLE bodies (digest BLOB PRIMARY KEY, height INTEGER, block BLOB NOT NULL);
+CREATE TABLE bodies (digest BLOB NOT NULL, height INTEGER, block BLOB NOT NULL);
 CREATE TABLE validator_sets (digest BLOB PRIMARY KEY, addresses BLOB NOT NULL);
 CREATE TABLE evidence (digest BLOB PRIMARY KEY, content BLOB NOT NULL);
+"""
+"""The tables of a new store. `bodies` holds only a few rows, so it has no index, which
+would add a page to every write. Stores of earlier releases have one, and work the same.
 """
 PREIMAGES_SCHEMA = (
     "CREATE TABLE IF NOT EXISTS preimages (digest BLOB PRIMARY KEY, value BLOB)"
@@ -429,13 +432,14 @@ APPEND = "INSERT INTO blocks VALUES (?, ?, ?, ?, ?, ?)"
 SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
 ADD_VALIDATORS = "INSERT OR IGNORE INTO validator_sets VALUES (?, ?)"
 DROP_BODIES = """
-CREATE TEMP TRIGGER drop_bodies AFTER INSERT ON main.blocks
-BEGIN DELETE FROM bodies WHERE height <= new.height; END
+CREATE TEMP TRIGGER drop_bodies BEFORE INSERT ON main.bodies
+BEGIN DELETE FROM bodies WHERE height <= (SELECT max(height) FROM blocks); END
 """
-"""An SQLite trigger that deletes obsolete block proposals. When a finalized block is
-inserted, the trigger deletes the stored proposals up to that block's height. Appending
-a block therefore usually takes only one SQL statement.
+"""An SQLite trigger that deletes obsolete prepared blocks when the next one is stored.
+The new block reuses their pages, so the deletion needs no write of its own.
 """
+LIVE_BODIES = "bodies WHERE height > (SELECT coalesce(max(height), 0) FROM blocks)"
+"""The prepared blocks that are not obsolete, for use after FROM."""
 HEADER_UP_TO = (
     "SELECT header FROM blocks WHERE height <= ? ORDER BY height DESC LIMIT 1"
 )
@@ -504,7 +508,7 @@ class SqliteBlockStore:
             first = self._row("SELECT header FROM blocks WHERE height = 1")
             self._first: bytes = first[0] if first else b""
             self._head = self._one(f"{STORED} ORDER BY height DESC LIMIT 1")
-            held = self._reader.rows("SELECT digest, height FROM bodies")
+            held = self._reader.rows(f"SELECT digest, height FROM {LIVE_BODIES}")
             self._bodies: dict[bytes, int] = dict(held)
             """The heights of the stored candidate blocks, keyed by block hash. These
             are blocks that this validator has voted for but that are not final yet.
@@ -759,6 +763,8 @@ class SqliteBlockStore:
         """Store a block that this validator has voted for but that is not final yet, so
         that it survives a restart. Raises StorageFailed.
         """
+        if digest in self._bodies:
+            return
         # A single statement needs no explicit transaction.
         with translated(self._path):
             self._writer.execute(
