@@ -4,6 +4,8 @@ import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
@@ -11,7 +13,7 @@ from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.primitives.types import Hash32
 from chandlery.node.storage.block_export import export_blocks
 from chandlery.node.storage.block_store import BLOCKS_FILE, SqliteBlockStore
-from tests.node.storage.samples import GENESIS, GENESIS_HASH, finals
+from tests.node.storage.samples import GENESIS_HASH, VALIDATORS, finals
 
 RELEASED_TABLE = """
 DROP TABLE bodies;
@@ -49,7 +51,8 @@ def test_an_obsolete_block_is_neither_loaded_nor_exported(folder: Path) -> None:
     with opened(folder) as store:
         prepare(store, first)
         store.append(first)
-    with opened(folder) as store, export_blocks(folder, GENESIS) as export:
+    genesis: Any = SimpleNamespace(validators=VALIDATORS)
+    with opened(folder) as store, export_blocks(folder, genesis) as export:
         assert store.body(first.header.digest) is None
         assert export.bodies() == []
 
