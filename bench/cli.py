@@ -223,6 +223,7 @@ def _reproduce_arguments(again: argparse.ArgumentParser) -> None:
         "generators",
     )
     _cluster_argument(again)
+    _workload_arguments(again, "where the run's workload file is now, if it has moved")
     again.add_argument(
         "--scenario",
         metavar="FILE",
@@ -233,14 +234,29 @@ def _reproduce_arguments(again: argparse.ArgumentParser) -> None:
     again.set_defaults(run=_by("commands.compare", "reproduce"))
 
 
+def _workload_arguments(parser: argparse.ArgumentParser, meaning: str) -> None:
+    parser.add_argument("--workload", type=Path, metavar="FILE", help=meaning)
+    parser.add_argument(
+        "--service",
+        default="",
+        metavar="COMMAND",
+        help="start the workload's service with this command instead of its own",
+    )
+
+
 def _run_arguments(parser: argparse.ArgumentParser) -> None:
+    _workload_arguments(
+        parser,
+        "a Python file with the operations of your own contract or service "
+        "(default: the built-in shop)",
+    )
     parser.add_argument(
         "--target",
         action="append",
         metavar="NAME",
         help="a topology, validators-N[-pyevm|-native][-plain], chain=URL, "
-        "chain=DESCRIPTOR or central=DESCRIPTOR (repeatable; default: the scenario's "
-        "targets)",
+        "service=URL, chain=DESCRIPTOR or central=DESCRIPTOR (repeatable; default: the "
+        "scenario's targets)",
     )
     parser.add_argument(
         "--out", default="runs", help="parent directory for the run (default: runs)"

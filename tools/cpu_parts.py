@@ -41,8 +41,8 @@ from types import FrameType
 from typing import Any
 from urllib.request import Request, urlopen
 
-from chandlery.bench.clients.chain import nonces_of, read_fees, read_funders
 from chandlery.bench.clients.nodes import Nodes
+from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
 from chandlery.bench.commands.sustained import price_at, sign_order, threads_of
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import ConsensusConfig

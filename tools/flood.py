@@ -34,7 +34,7 @@ from typing import Any
 import aiohttp
 import psutil
 
-from chandlery.bench.clients.contract import Account, Fees
+from chandlery.bench.clients.wallets import Account, Fees
 from chandlery.bench.load.generator import set_slice
 from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 from chandlery.node.primitives.secp256k1 import PrivateKey

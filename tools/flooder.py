@@ -30,7 +30,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import uvloop
 
-from chandlery.bench.clients.contract import Account, Call, Fees
+from chandlery.bench.clients.wallets import Account, Call, Fees
 from chandlery.node.chain.genesis import Genesis, load_genesis
 from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
 from chandlery.node.consensus.codec import sign_draft

@@ -1,4 +1,4 @@
-"""The client interface that the centralized shop and the chain both implement.
+"""The client interface through which the load generator drives every workload.
 
 An adapter turns one attempt at an operation into the requests that a real client would
 send. The load generator handles timeouts and retries, so they are the same for every
@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Audit, Outcome
 from chandlery.bench.workload.schedule import Session, Step
 
@@ -24,9 +25,10 @@ class Operation:
     """A step of a client session that is in progress.
 
     The adapter stores intermediate results in this object, so that they survive an
-    attempt that times out. `order` is the id of the order that a `track` step looks up.
-    `accepted_ns` is the monotonic time at which a node or server first confirmed
-    receipt.
+    attempt that times out. `order` is the id that an earlier write of the session
+    returned. `accepted_ns` is the monotonic time at which a node or server first
+    confirmed receipt. `key` is the idempotency key that the adapter uses, if it is not
+    the step's reference.
     """
 
     session: Session
@@ -36,6 +38,7 @@ class Operation:
     attempt: int = 0
     accepted_ns: int | None = None
     memory: dict[str, Any] = field(default_factory=dict)
+    key: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +46,7 @@ class Answer:
     """The result of one attempt at an operation.
 
     `retryable` says whether retrying with the same idempotency key could succeed.
-    `order` and `amount` are the id and total of a placed order. `final_ns` is when the
+    `order` and `amount` are the id and value of a stored write. `final_ns` is when the
     target's acknowledgement arrived; None means that it arrived just now.
     """
 
@@ -59,19 +62,53 @@ SERVED = Answer(Outcome.OK)
 """The result of a successful attempt that returns no data."""
 
 
-@dataclass(frozen=True, slots=True)
-class Design:
-    """A candle design on sale: its shape, size and scent, and its unit price."""
+class RequestError(BenchError):
+    """A request of a workload failed, was refused or reverted.
 
-    shape: int
-    size: int
-    scent: int
-    price: int
+    `status` is the HTTP status of a service's response, or None. Unless the workload
+    catches this error, `answer` becomes the result of the attempt.
+    """
+
+    def __init__(self, answer: Answer, text: str = "", status: int | None = None):
+        super().__init__(text or answer.error or answer.outcome.value)
+        self.answer = answer
+        self.status = status
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The result of a workload's setup, which every load generator receives.
+
+    `items` describes what the steps of a session choose from, most popular first.
+    `state` is whatever else the adapter needs, in a format of its own.
+    """
+
+    items: tuple[dict[str, Any], ...] = ()
+    state: bytes = field(default=b"", repr=False)
+
+    @property
+    def choices(self) -> int:
+        """The number of values that `Step.design` can take."""
+        return max(1, len(self.items))
+
+
+@dataclass(frozen=True, slots=True)
+class Shard:
+    """The group of customers that one adapter serves, out of `count` groups."""
+
+    index: int
+    count: int
+
+
+WHOLE_LOAD = Shard(0, 1)
 
 
 class Adapter(Protocol):
     """A benchmark client for one target. It is opened before the customers are created,
-    and closed after the stored orders have been read back.
+    and closed after the stored writes have been read back.
+
+    One adapter per trial calls `setup`, `announce` and `audit`. An adapter that sends
+    load calls `provision`, after `join` unless it ran the setup itself.
     """
 
     # The source that this client trusts for reads: "server", "node" (a single node),
@@ -81,8 +118,18 @@ class Adapter(Protocol):
     async def open(self) -> None:
         """Connect to the target. Raises BenchError if the target is unusable."""
 
-    async def catalogue(self) -> Sequence[Design]:
-        """Return the designs on sale, sorted by shape, size and scent."""
+    async def setup(
+        self, users: int, progress: Progress, earlier: Setup | None = None
+    ) -> Setup:
+        """Prepare the target for a trial. `earlier` is the result of a previous call
+        on the same running target, which the adapter may reuse.
+        """
+
+    async def join(self, setup: Setup, shard: Shard) -> None:
+        """Take over the result of another adapter's `setup`, to serve one shard."""
+
+    async def announce(self, plan: Sequence[Session], progress: Progress) -> None:
+        """Learn the sessions of the whole trial, such as to fund them."""
 
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: Progress
@@ -96,7 +143,7 @@ class Adapter(Protocol):
 
     def adopt(self, accounts: dict[str, int]) -> None:
         """Use the accounts that other client instances created, so that `audit`
-        recognises their orders.
+        recognises their writes.
 
         `accounts` maps each account to its customer number. Call this method instead of
         `provision`.
@@ -106,7 +153,7 @@ class Adapter(Protocol):
         """Make one attempt at an operation. Raises nothing except cancellation."""
 
     async def audit(self) -> Audit:
-        """Read back every order, the money and the stock."""
+        """Read back the writes that the target has stored."""
 
     def observations(self) -> list[dict[str, Any]]:
         """Return extra data collected during the load, such as a chain's blocks."""

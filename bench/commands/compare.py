@@ -18,7 +18,7 @@ from typing import Any
 
 from chandlery.bench.capacity.allowance import machine_cores, plan_allowance
 from chandlery.bench.cli import DEFAULT_SCENARIO
-from chandlery.bench.clients.chain import read_funders
+from chandlery.bench.clients.transactions import read_funders
 from chandlery.bench.cluster import placing
 from chandlery.bench.cluster.launch import open_cluster
 from chandlery.bench.cluster.preflight import ClusterPlan, preflight
@@ -28,6 +28,15 @@ from chandlery.bench.commands.runs import (
     headed,
     read_result,
     write_report,
+)
+from chandlery.bench.commands.workload_options import (
+    NO_OPTIONS,
+    SERVICE_DIGEST,
+    ChosenWorkload,
+    WorkloadOptions,
+    new_workload,
+    stored_workload,
+    with_workload,
 )
 from chandlery.bench.errors import (
     BenchError,
@@ -86,6 +95,7 @@ from chandlery.bench.targets.spec import (
     standing,
     with_detection,
 )
+from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import (
     find_scenario,
     load_scenario,
@@ -100,6 +110,7 @@ from chandlery.bench.workload.scenario import (
     faults_for,
 )
 from chandlery.bench.workload.settings import Problems
+from chandlery.bench.workload.shop import SHOP
 from chandlery.common.documents import read_text
 from chandlery.common.showing import HIDDEN
 
@@ -114,21 +125,18 @@ def run(arguments: argparse.Namespace) -> int:
     cluster = getattr(arguments, "cluster", "")
     crew = worker_settings(arguments.generators, arguments.workers, cluster)
     if getattr(arguments, "resume", None) is not None:
-        _check_is_same(arguments)
-        going_on = resume(arguments.resume, terminal, crew, _named(arguments))
+        stored = _stored_scenario(arguments.resume).workload
+        named = _named(arguments, stored)
+        _check_is_same(arguments, named)
+        going_on = resume(arguments.resume, terminal, crew, named, _options(arguments))
         return measure_and_report(going_on, arguments.resume, arguments.json)
-    path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
-    sites = getattr(arguments, "sites", "")
-
-    def chosen(scenario: Scenario) -> tuple[str, ...]:
-        usual = across_sites(scenario.targets) if sites else scenario.targets
-        return tuple(arguments.target or usual)
-
-    scenario = load_scenario(
-        path, sites, lambda read: target_errors(read, chosen(read), path.name)
-    )
-    targets = chosen(scenario)
-    specs = parse_targets(targets)
+    workload = new_workload(_options(arguments))
+    scenario, targets = _scenario_and_targets(arguments, workload)
+    specs = with_workload(parse_targets(targets), workload)
+    if not arguments.target and len(targets) < len(scenario.targets) and workload:
+        terminal.say(
+            f"of the scenario's targets, {', '.join(targets)} can run the workload"
+        )
     if scenario.sites and not cluster:
         _check_generators(crew, len(scenario.sites))
         for line in standing(scenario.sites, specs):
@@ -156,11 +164,45 @@ def run(arguments: argparse.Namespace) -> int:
         # recognised by its --resume option.
         is_live=hasattr(arguments, "resume"),
         chooses_generators=crew is None,
+        workload=workload,
     )
     request = with_cluster(request, terminal)
     folder = new_folder(request)
     work = run_all(request, terminal, folder)
     return measure_and_report(work, folder.path, arguments.json)
+
+
+def _options(arguments: argparse.Namespace) -> WorkloadOptions:
+    return WorkloadOptions(
+        getattr(arguments, "workload", None), getattr(arguments, "service", "")
+    )
+
+
+def _scenario_and_targets(
+    arguments: argparse.Namespace, workload: ChosenWorkload | None
+) -> tuple[Scenario, tuple[str, ...]]:
+    """Read and check the scenario of a new run, and choose its targets."""
+    path = find_scenario(arguments.scenario or DEFAULT_SCENARIO)
+    sites = getattr(arguments, "sites", "")
+
+    def chosen(scenario: Scenario) -> tuple[str, ...]:
+        usual = across_sites(scenario.targets) if sites else scenario.targets
+        if workload is not None and not arguments.target:
+            return workload.usual_targets(usual)
+        return tuple(arguments.target or usual)
+
+    scenario = load_scenario(
+        path,
+        sites,
+        lambda read: target_errors(read, chosen(read), path.name),
+        SHOP if workload is None else workload.file.profile,
+    )
+    return scenario, chosen(scenario)
+
+
+def _stored_scenario(run: Path) -> Scenario:
+    with reading(Exit.STORAGE):
+        return parse_scenario(read_text(RunFolder.open(run).path / SCENARIO), SCENARIO)
 
 
 def default_workers(scenario: Scenario, allowance: Allowance) -> WorkerSettings | None:
@@ -183,17 +225,20 @@ def with_cluster(request: "Request", terminal: Terminal) -> "Request":
         if scenario.hosts or any(fault.whole_host for fault in scenario.faults):
             raise BenchError("the scenario's [[host]] and whole_host need --cluster")
         return request
-    specs = parse_targets(tuple(request.targets))
+    specs = with_workload(parse_targets(tuple(request.targets)), request.workload)
     plan = run_loop(preflight(crew, scenario, specs, terminal))
     return dataclasses.replace(request, cluster=plan)
 
 
-def _named(arguments: argparse.Namespace) -> Scenario | None:
+def _named(arguments: argparse.Namespace, workload: WorkloadProfile) -> Scenario | None:
     """Return the scenario that the user named for a stored run, if any."""
     if getattr(arguments, "scenario", None) is None:
         return None
     return load_scenario(
-        find_scenario(arguments.scenario), getattr(arguments, "sites", "")
+        find_scenario(arguments.scenario),
+        getattr(arguments, "sites", ""),
+        None,
+        workload,
     )
 
 
@@ -240,7 +285,7 @@ def measure_and_report(run: Coroutine[Any, Any, Any], path: Path, as_json: bool)
     return stopped or code
 
 
-def _check_is_same(arguments: argparse.Namespace) -> None:
+def _check_is_same(arguments: argparse.Namespace, named: Scenario | None) -> None:
     """Raise BenchError if an option given with --resume differs from the value that the
     run was started with. The new value would otherwise be silently ignored.
     """
@@ -257,7 +302,7 @@ def _check_is_same(arguments: argparse.Namespace) -> None:
         "--seed": (arguments.seed, manifest.get("seed")),
         "--accounts": (arguments.accounts or None, manifest.get("accounts")),
     }
-    if (named := _named(arguments)) is not None:
+    if named is not None:
         named = without_secrets(named, parse_targets(named.targets))
         with reading():
             asked["--scenario"] = (named.source, read_text(run / SCENARIO))
@@ -289,7 +334,7 @@ def reproduce(arguments: argparse.Namespace) -> int:
     terminal = Terminal()
     terminal.say(headed("This differs from then in", about, "nothing recorded").strip())
     stored = parse_scenario(source, "manifest's scenario")
-    named = _named(arguments)
+    named = _named(arguments, stored.workload)
     if named and not any(fault.inject for fault in stored.faults):
         raise BenchError("--scenario is for runs whose faults had shell commands")
     scenario = with_commands(stored, named)
@@ -302,6 +347,9 @@ def reproduce(arguments: argparse.Namespace) -> int:
         restored_settings(
             manifest.get("generators"),
             worker_settings(None, arguments.workers, getattr(arguments, "cluster", "")),
+        ),
+        workload=stored_workload(
+            stored.workload, manifest, path.parent, _options(arguments), terminal.say
         ),
     )
     request = with_cluster(request, terminal)
@@ -337,6 +385,8 @@ class Request:
     """The hosts on which the targets run, as `with_cluster` plans them."""
     chooses_generators: bool = False
     """Whether the machine's spare cores decide the number of load generators."""
+    workload: ChosenWorkload | None = None
+    """The user's workload. The default is the built-in shop."""
 
 
 def new_folder(request: Request) -> RunFolder:
@@ -360,8 +410,11 @@ async def run_all(
     """
     folder = folder or new_folder(request)
     specs = with_accounts(parse_targets(tuple(request.targets)), request.accounts)
+    specs = with_workload(specs, request.workload)
     manifest = new_manifest(request.scenario, specs, request.seed, folder)
     manifest["accounts"] = request.accounts
+    if request.workload is not None and request.workload.service_digest:
+        manifest[SERVICE_DIGEST] = request.workload.service_digest
     if request.scenario.knee is not None:
         allowance = allowance_for(request.scenario, specs, request.cluster is not None)
         manifest[ALLOWANCE] = asdict(allowance)
@@ -377,6 +430,7 @@ async def run_all(
         manifest["calibration"] = asdict(await calibrate(request.scenario.client))
         campaign = Campaign(request.scenario, specs, folder, manifest, terminal)
         campaign.beside = BackgroundInstall(request.beside)
+        campaign.workload = request.workload.file if request.workload else None
         await _complete(campaign, crew, manifest, request.cluster)
     return folder
 
@@ -433,6 +487,7 @@ async def resume(
     terminal: Terminal,
     crew: WorkerSettings | None = None,
     named: Scenario | None = None,
+    options: WorkloadOptions = NO_OPTIONS,
 ) -> RunFolder:
     """Resume an interrupted run. If the run uses remote load generators, `crew` gives
     their current address. If its faults have shell commands, `named` supplies them.
@@ -441,6 +496,8 @@ async def resume(
     scenario = with_commands(stored, named)
     specs = specs_of(path, Fields(manifest, MANIFEST))
     specs = with_accounts(specs, manifest.get("accounts", ""))
+    workload = stored_workload(stored.workload, manifest, path, options, terminal.say)
+    specs = with_workload(specs, workload)
     settings = restored_settings(manifest.get("generators"), crew)
     plan = None
     if settings is not None and settings.is_cluster:
@@ -449,6 +506,7 @@ async def resume(
     check_allowance(allowance_of(manifest), specs)
     terminal.say("reading what was measured")
     campaign = Campaign(scenario, specs, folder, manifest, terminal)
+    campaign.workload = workload.file if workload else None
     async with shown_live(folder.path, terminal):
         await _complete(campaign, settings, manifest, plan)
     return folder

@@ -40,11 +40,11 @@ from eth_abi.exceptions import DecodingError
 from eth_utils.address import is_hex_address
 
 from chandlery.bench.analysis.cost import used
-from chandlery.bench.clients.chain import nonces_of, read_fees, read_funders
-from chandlery.bench.clients.contract import TRANSFER_GAS, Account, Call, Fees, Signed
 from chandlery.bench.clients.control import Control, sample
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import SEND, Batch, Nodes, RpcRefusal
+from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
+from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Call, Fees, Signed
 from chandlery.bench.errors import BenchError, Exit, shown
 from chandlery.bench.load.generator import short_collections
 from chandlery.bench.running.session import run_loop

@@ -489,11 +489,11 @@ class Generator:
                 return
 
     def _is_late(self, record: Record) -> bool:
-        """Return whether `record` is an order that missed the SLO, ignoring the
-        warm-up.
+        """Return whether `record` is a counted operation that missed the SLO, ignoring
+        the warm-up.
         """
         scenario = self._scenario
-        if record.operation != "place_order":
+        if record.operation not in scenario.workload.counted:
             return False
         if record.intended_ns < scenario.phases.warmup_s * NS_PER_S:
             return False
@@ -579,7 +579,7 @@ class Generator:
             step=operation.position,
             customer=operation.session.customer,
             operation=operation.step.operation,
-            reference=operation.step.reference,
+            reference=operation.key or operation.step.reference,
             quantity=operation.step.quantity,
             intended_ns=intended_ns,
             sent_ns=attempts[0].sent_ns,

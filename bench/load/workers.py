@@ -53,10 +53,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from chandlery.bench.clients.chain import GATEWAY
-from chandlery.bench.clients.factory import make_adapter
-from chandlery.bench.clients.interface import Adapter, Progress
+from chandlery.bench.clients.funds import FUNDS
+from chandlery.bench.clients.interface import Adapter, Progress, Setup, Shard
 from chandlery.bench.errors import BenchError
+from chandlery.bench.harness.loading import WorkloadSource, load_copy
 from chandlery.bench.load.actors import Actor, Actors, connected, import_distributed
+from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.load.generator import (
     Clock,
     Counts,
@@ -86,7 +88,8 @@ from chandlery.bench.workload.schedule import (
     shard_of,
 )
 
-CLIENT_FILES = ("admin.json", "accounts.json", "shop.json", GATEWAY)
+CLIENT_FILES = ("admin.json", "accounts.json", "shop.json", FUNDS, GATEWAY)
+WORKLOAD_COPY = "workload"
 PIECE_BYTES = 4 << 20
 T = TypeVar("T")
 
@@ -110,7 +113,8 @@ class Assignment:
     The generator derives the full schedule from `scenario`, `seed` and `designs`. The
     customers are divided into `shards` groups, and the generator runs the group with
     index `shard`. With geographic sites, `entrances` holds the target's descriptor for
-    each site, and all customers of a group are at the same site.
+    each site, and all customers of a group are at the same site. `setup` is the
+    result of the workload's setup, and `workload` is the code of a user's workload.
     """
 
     scenario: Scenario
@@ -121,6 +125,8 @@ class Assignment:
     shard: int = 0
     shards: int = 1
     entrances: Sequence[Descriptor] = ()
+    setup: Setup | None = None
+    workload: WorkloadSource | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,6 +213,7 @@ class LoadWorker(Actor):
     async def finish(self) -> None:
         """Disconnect from the target and delete the samples."""
         await self._here(self._let_go())
+        shutil.rmtree(self._folder / WORKLOAD_COPY, ignore_errors=True)
         for path in self._folder.iterdir():
             path.unlink()
 
@@ -259,11 +266,13 @@ class LoadWorker(Actor):
             (self._folder / name).write_bytes(content)
         scenario, share = wanted.scenario, (wanted.shard, wanted.shards)
         seen = wanted.entrances or [wanted.descriptor]
+        source, scratch = wanted.workload, self._folder / WORKLOAD_COPY
         adapter = self._adapter = make_adapter(
             seen[shard_of(wanted.shard, len(seen))],
             self._folder,
             scenario.client,
             asks_first=bool(wanted.entrances),
+            workload=None if source is None else load_copy(source, scratch),
         )
         await adapter.open()
         plan = schedule(scenario, wanted.seed, wanted.designs)
@@ -271,12 +280,7 @@ class LoadWorker(Actor):
         self._generator = Generator(scenario, adapter, visits)
         if not visits[:1]:
             return Prepared({}, {})
-        designs = await adapter.catalogue()
-        if len(designs) != wanted.designs:
-            raise BenchError(
-                f"the catalogue has {len(designs)} designs here and "
-                f"{wanted.designs} there: is this the same target?"
-            )
+        await adapter.join(wanted.setup or Setup(({},) * wanted.designs), Shard(*share))
         customers = customers_in(scenario.customers, *share)
         figures = await adapter.provision(visits, customers, lambda text: None)
         accounts = adapter.accounts().items()

@@ -50,6 +50,7 @@ from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.capacity.allowance import CpuLimiter
 from chandlery.bench.cluster.launch import Cluster, ClusterLauncher
 from chandlery.bench.errors import BenchError, StorageError
+from chandlery.bench.harness.mistakes import WorkloadError
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.headline import trial_line
@@ -70,7 +71,7 @@ from chandlery.bench.results.folder import (
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.machine import package_versions
 from chandlery.bench.running.preload import give_past
-from chandlery.bench.running.trial import TrialPlan, run_trial
+from chandlery.bench.running.trial import TrialPlan, check_workload, run_trial
 from chandlery.bench.targets.launch import Running
 from chandlery.bench.targets.remote import make_launcher, with_declared
 from chandlery.bench.targets.spec import (
@@ -96,6 +97,8 @@ from chandlery.common.processes.meter import is_alive
 from chandlery.common.showing import shown_text
 
 if TYPE_CHECKING:
+    from chandlery.bench.clients.interface import Setup
+    from chandlery.bench.harness.loading import WorkloadFile
     from chandlery.bench.load.workers import WorkerPool
 
 FAILURES_MAX = 2  # Number of failed starts or trials after which a target is abandoned.
@@ -397,6 +400,8 @@ def how_to_go_on(run: Path) -> str:
     flag = flags.get(generators["where"], "") if generators else ""
     if any(f.get("inject") for f in manifest.get("scenario", {}).get("faults", ())):
         flag += " --scenario FILE"
+    if manifest.get("service_sha256"):
+        flag += " --service COMMAND"
     return f"Resume with: chandlery compare --resume {quote(str(run))}{flag}"
 
 
@@ -405,7 +410,7 @@ class Campaign:
 
     If `pool` is set, its worker processes generate the load. If `cluster` is set, the
     targets run on its hosts. `beside` is a background installation, which is paused
-    while a target is measured.
+    while a target is measured. `workload` is the user's workload, if there is one.
     """
 
     def __init__(
@@ -419,6 +424,9 @@ class Campaign:
         self.beside = BackgroundInstall()
         self.pool: WorkerPool | None = None
         self.cluster: Cluster | None = None
+        self.workload: WorkloadFile | None = None
+        self._setups: list[Setup] = []  # The workload's setup on the running target.
+        self._checked: set[str] = set()  # The backends on which the workload has run.
         self._started = ""  # The name of the target that was started last.
         self._measuring: Path | None = None  # The folder of the unfinished measurement.
         self._scenario = scenario
@@ -450,6 +458,7 @@ class Campaign:
         actors = self.pool.actors if self.pool is not None else None
         try:
             async with actors.watched() if actors else nullcontext():
+                await self._check_workload()
                 if any(load.of_knee is not None for load in loads_of(self._scenario)):
                     await self._sweep_all()
                 for number, cell in enumerate(self._cells, 1):
@@ -470,6 +479,49 @@ class Campaign:
             # saved after the last trial.
             with suppress(StorageError):
                 self.save()
+
+    async def _check_workload(self) -> None:
+        """Try a user's workload on each backend, so that a mistake ends the run before
+        any load. The first target needs no extra start, as its trial does the same.
+        """
+        if self.workload is None:
+            return
+        first, *others = self._targets.values()
+        worlds = {first.spec.world}
+        for state in others:
+            if state.spec.world in worlds or state.done:
+                continue
+            worlds.add(state.spec.world)
+            self._say_pace(f"{state.spec.name}, trying the workload", self._left_s())
+            try:
+                async with self._up(state) as running:
+                    folder = self._folder.target(state.spec.name)
+                    await check_workload(self._plan(self._scenario, 0, running, folder))
+                self._checked.add(state.spec.world)
+            except (BenchError, OSError) as error:
+                await self._handle_failure(state, error)
+
+    def _plan(
+        self, scenario: Scenario, seed: int, running: Running, folder: Path
+    ) -> TrialPlan:
+        return TrialPlan(
+            *(scenario, seed, running, folder, self._terminal),
+            pool=self.pool,
+            workload=self.workload,
+            setups=self._setups,
+        )
+
+    async def _handle_failure(self, state: TargetState, error: Exception) -> None:
+        """Record an error as the target's failure, or raise it again if later trials
+        would fail in the same way.
+        """
+        has_worked = state.spec.world in self._checked or state.tries or state.probes
+        if isinstance(error, WorkloadError) and not has_worked:
+            raise WorkloadError(f"{error} (on {state.spec.name})") from None
+        if isinstance(error, StorageError | WorkerLost):
+            raise error
+        await self._check_workers()
+        self._note_failure(state, str(error))
 
     def save(self) -> None:
         """Update the elapsed time in the run's manifest, and write the manifest."""
@@ -527,11 +579,8 @@ class Campaign:
         try:
             async with self._up(state) as running:
                 await self._sweep(state, running)
-        except (StorageError, WorkerLost):
-            raise
         except (BenchError, OSError) as error:
-            await self._check_workers()
-            self._note_failure(state, str(error))
+            await self._handle_failure(state, error)
 
     async def _sweep(self, state: TargetState, running: Running) -> None:
         state.facts[SWEEP_FINISHED] = False
@@ -570,15 +619,9 @@ class Campaign:
         limiter: CpuLimiter | None,
     ) -> None:
         state.last_probe += 1
-        whole = TrialPlan(
-            self._scenario,
-            int(self._manifest["seed"]),
-            running,
-            self._folder.probe(state.spec.name, state.last_probe),
-            self._terminal,
-            pool=self.pool,
-            limiter=limiter,
-        )
+        folder = self._folder.probe(state.spec.name, state.last_probe)
+        whole = self._plan(self._scenario, int(self._manifest["seed"]), running, folder)
+        whole = replace(whole, limiter=limiter)
         async with self._measurement(whole.folder):
             probe = await run_probe(whole, rate, state.last_probe)
         state.probes.append(probe)
@@ -600,11 +643,8 @@ class Campaign:
             self._say_pace(where, self._left_s() + again_s)
             try:
                 await self._trial(cell, state)
-            except (StorageError, WorkerLost):
-                raise  # Later trials would fail in the same way.
             except (BenchError, OSError) as error:
-                await self._check_workers()
-                self._note_failure(state, str(error))
+                await self._handle_failure(state, error)
                 if state.facts["missing"] is None:
                     continue
                 return
@@ -627,14 +667,8 @@ class Campaign:
                 "with_fault": cell.with_fault,
                 "detection": running.descriptor.software.get(DETECTION),
             }
-            plan = TrialPlan(
-                scenario,
-                cell.seed,
-                running,
-                folder,
-                self._terminal,
-                facts,
-                pool=self.pool,
+            plan = replace(
+                self._plan(scenario, cell.seed, running, folder), facts=facts
             )
             async with self._measurement(folder):
                 with self.beside.frozen():
@@ -644,6 +678,7 @@ class Campaign:
             raw = read_trial(folder)
             result = analyse_trial(raw, scenario, state.last_trial)
             state.note(result)
+            self._checked.add(state.spec.world)
             why = "; ".join(gate.sentence for gate in result.gates if not gate.holds)
             self._terminal.say(f"INVALID: {why}" if why else trial_line(result))
             if raw.reasons(HEAL_FAILED):
@@ -690,6 +725,7 @@ class Campaign:
             else make_launcher(declared, log_folder, kinds, cuts_links, sites, cores)
         )
         self._terminal("starting")
+        self._setups.clear()
         self._started = state.spec.name
         began_s = time.monotonic()
         try:

@@ -25,9 +25,6 @@ HOUSEKEEPING = ("VACUUM (ANALYZE)", "CHECKPOINT")
 DATABASE, SUPERUSER = "shop", "chandlery"
 
 
-# Preloading orders
-
-
 async def give_past(running: Running, scenario: Scenario, progress: Progress) -> None:
     """Fill a fresh target with `scenario.past_orders` orders, because real shops are
     not empty. The orders go through the normal API; raises BenchError if they are
@@ -42,7 +39,8 @@ async def give_past(running: Running, scenario: Scenario, progress: Progress) ->
     session = Session(running, scenario, running.folder, progress)
     async with session.connected():
         adapter = session.adapter
-        visits = _visits(orders, len(await adapter.catalogue()))
+        setup = await adapter.setup(PAST_BUYERS, progress)
+        visits = _visits(scenario.workload.counted[0], orders, setup.choices)
         await adapter.provision(visits, min(PAST_BUYERS, orders), lambda text: None)
         try:
             async with asyncio.TaskGroup() as group:
@@ -53,20 +51,24 @@ async def give_past(running: Running, scenario: Scenario, progress: Progress) ->
     await _keep_house(running.folder)
 
 
-def _visits(orders: int, designs: int) -> list[Visit]:
+def _visits(operation: str, orders: int, designs: int) -> list[Visit]:
     # A random prefix makes the orders' idempotency keys unique.
     name = secrets.token_hex(8)
     return [
         Visit(
-            number, 0.0, number % PAST_BUYERS, "past", (_step(name, number, designs),)
+            number,
+            0.0,
+            number % PAST_BUYERS,
+            "past",
+            (_step(operation, name, number, designs),),
         )
         for number in range(orders)
     ]
 
 
-def _step(name: str, number: int, designs: int) -> Step:
+def _step(operation: str, name: str, number: int, designs: int) -> Step:
     reference = hashlib.sha256(f"{name}/{number}".encode()).hexdigest()
-    return Step("place_order", 0.0, number % designs, 1, reference)
+    return Step(operation, 0.0, number % designs, 1, reference)
 
 
 async def _buy(adapter: Adapter, visits: Sequence[Visit]) -> None:

@@ -38,11 +38,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from chandlery.bench.clients.control import Control, ControlError, primary_locator
-from chandlery.bench.clients.factory import CustomersAbroad, make_adapter
 from chandlery.bench.clients.interface import Adapter, Operation, Progress
+from chandlery.bench.clients.sites import CustomersAbroad
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults.cgroups import no_cgroups
 from chandlery.bench.faults.injector import FaultInjector
+from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.load.generator import Clock, Generator, PreciseTimer, new_loop
 from chandlery.bench.results.descriptor import PRIMARY, drawn_places
 from chandlery.bench.results.folder import EVENTS, HISTORY, LAG, NOW, PLACES, write_json
@@ -56,6 +57,7 @@ from chandlery.bench.workload.schedule import schedule
 
 if TYPE_CHECKING:
     from chandlery.bench.faults.distances import Distances
+    from chandlery.bench.harness.loading import WorkloadFile
 
 POLL_S = 0.1
 WATCH_S = 0.2
@@ -110,8 +112,15 @@ class Session:
     """
 
     def __init__(
-        self, running: Running, scenario: Scenario, folder: Path, progress: Progress
+        self,
+        running: Running,
+        scenario: Scenario,
+        folder: Path,
+        progress: Progress,
+        workload: "WorkloadFile | None" = None,
     ) -> None:
+        """`workload` is the user's workload; the default is the built-in shop."""
+        self._workload = workload
         self.running = running
         self.descriptor = running.descriptor
         self.scenario = scenario
@@ -119,7 +128,9 @@ class Session:
         self.folder = folder
         self.progress = progress
         client, places = scenario.client, running.folder
-        self.adapter = make_adapter(running.descriptor, places, client)
+        self.adapter = make_adapter(
+            running.descriptor, places, client, workload=workload
+        )
         self.happened: list[dict[str, Any]] = []
         # Client operations in progress, with their start times; see
         # `Generator.waiting`.
@@ -133,7 +144,9 @@ class Session:
     async def connected(self) -> AsyncIterator[None]:
         """Stay connected to the target while the `async with` block runs."""
         if self.running.distances is not None and self.scenario.sites:
-            self.adapter = await _abroad(self.adapter, self.running, self.scenario)
+            self.adapter = await _abroad(
+                self.adapter, self.running, self.scenario, self._workload
+            )
         try:
             await self.adapter.open()
             yield
@@ -214,17 +227,20 @@ class Session:
         """
         self.writers[HISTORY].flush()
         waiting = self.waiting.values()  # ordered from the longest wait to the shortest
+        counted = self.scenario.workload.counted
         buying = [
             (at.session.customer, ns)
             for at, ns in waiting
-            if at.step.operation == "place_order"
+            if at.step.operation in counted
         ]
         long_ns = self.clock.now_ns() - LONG_S * NS_PER_S
         asked_ns = [one["at_ns"] for one in self.happened if one["event"] == "asked"]
         now: dict[str, Any] = {
             "began_at": self.clock.wall_s,
             "waiting": sum(ns < long_ns for _, ns in waiting),
-            "buying_since_ns": next((ns for at, ns in waiting if _is_buyer(at)), None),
+            "buying_since_ns": next(
+                (ns for at, ns in waiting if _leads_to(at, counted)), None
+            ),
             "fault_s": max(asked_ns) / NS_PER_S if asked_ns else None,
             "limit_s": self.scenario.objective.order_latency_ms / 1000,
             "steps": {kind.name: kind.steps for kind in self.scenario.sessions},
@@ -266,13 +282,18 @@ class Session:
         raise AssertionError("the loop returns or raises")
 
 
-def _is_buyer(operation: Operation) -> bool:
-    """Return whether an operation is an order, or comes before one in its session."""
+def _leads_to(operation: Operation, names: Collection[str]) -> bool:
+    """Return whether an operation, or a later one of its session, is among `names`."""
     steps = operation.session.steps[operation.position :]
-    return any(step.operation == "place_order" for step in steps)
+    return any(step.operation in names for step in steps)
 
 
-async def _abroad(auditor: Adapter, running: Running, scenario: Scenario) -> Adapter:
+async def _abroad(
+    auditor: Adapter,
+    running: Running,
+    scenario: Scenario,
+    workload: "WorkloadFile | None",
+) -> Adapter:
     """Return a client that sends each customer's requests from that customer's site."""
     assert running.distances is not None, "the target stands in several places"
     running.distances.gather()
@@ -282,6 +303,7 @@ async def _abroad(auditor: Adapter, running: Running, scenario: Scenario) -> Ada
             running.folder,
             scenario.client,
             asks_first=True,
+            workload=workload,
         )
         for site in range(len(scenario.sites))
     ]
@@ -358,8 +380,8 @@ class SteadySession(Session):
         sessions that are still in progress.
         """
         scenario, adapter = self.scenario, self.adapter
-        designs = len(await adapter.catalogue())
-        visits = schedule(scenario, scenario.seed, designs, kept_max=0)
+        setup = await adapter.setup(scenario.customers, self.progress)
+        visits = schedule(scenario, scenario.seed, setup.choices, kept_max=0)
         self.progress("provisioning customers")
         signed = visits[: self._plan.signed]
         await adapter.provision(signed, scenario.customers, self.progress)

@@ -23,9 +23,10 @@ from chandlery.bench.clients.control import (
     machine_use,
     sample,
 )
-from chandlery.bench.clients.interface import Adapter, Operation, Progress
+from chandlery.bench.clients.interface import Adapter, Operation, Progress, Setup
 from chandlery.bench.errors import BenchError
 from chandlery.bench.faults import commands
+from chandlery.bench.harness.loading import WorkloadFile
 from chandlery.bench.load.generator import Generator, LoadReport
 from chandlery.bench.load.workers import Assignment, PoolLoad, WorkerPool, client_files
 from chandlery.bench.results.folder import (
@@ -46,9 +47,11 @@ from chandlery.bench.results.samples import NS_PER_S, LineWriter, Outcome, audit
 from chandlery.bench.running.fault_schedule import FaultSchedule
 from chandlery.bench.running.session import Session
 from chandlery.bench.targets.launch import Running
+from chandlery.bench.workload.profile import NO_READ_BACK
 from chandlery.bench.workload.scenario import Scenario
 from chandlery.bench.workload.schedule import Session as Visit
 from chandlery.bench.workload.schedule import schedule
+from chandlery.bench.workload.shop import SHOP
 
 # After Ctrl-C, the time limit for undoing faults, and also for reading the stored
 # orders.
@@ -59,6 +62,7 @@ LATE_PERIOD_S = 0.25
 # adjust.
 SETTLE_S = 3.0
 LOOKERS = 4
+READ_TIMEOUT_S = 30.0
 IDLE_S, LOOKING_S = 0.5, 1.0
 IDLE_SHARE, IDLE_S_MAX = 0.2, 5.0
 """The duration of the idle CPU measurement is IDLE_SHARE times the duration of the
@@ -76,6 +80,8 @@ class TrialPlan:
     a measurement stops once it has missed the SLO, and its stored orders are not
     checked. The workers in `pool` generate the load; without a pool, this process does.
     `limiter` holds the target's servers to their CPU allowance during the load.
+    `workload` is the user's workload; the default is the built-in shop. `setups` holds
+    the result of an earlier setup on the same running target, and receives this one.
     """
 
     scenario: Scenario
@@ -87,6 +93,8 @@ class TrialPlan:
     is_probe: bool = False
     pool: WorkerPool | None = None
     limiter: CpuLimiter | None = None
+    workload: WorkloadFile | None = None
+    setups: list[Setup] = field(default_factory=list)
 
     @property
     def has_lost_a_worker(self) -> bool:
@@ -98,7 +106,9 @@ async def run_trial(plan: TrialPlan) -> None:
     """Create the customers, run the load and the faults, and read back the stored
     orders. All samples are written to `plan.folder`.
     """
-    session = Session(plan.running, plan.scenario, plan.folder, plan.progress)
+    session = Session(
+        plan.running, plan.scenario, plan.folder, plan.progress, plan.workload
+    )
     async with session.connected():
         try:
             await _measure(plan, session)
@@ -109,28 +119,40 @@ async def run_trial(plan: TrialPlan) -> None:
             raise
 
 
+async def check_workload(plan: TrialPlan) -> None:
+    """Run the workload's setup and each of its operations once, without any load."""
+    session = Session(
+        plan.running, plan.scenario, plan.folder, plan.progress, plan.workload
+    )
+    async with session.connected():
+        await session.adapter.setup(plan.scenario.customers, plan.progress)
+
+
+async def _set_up(plan: TrialPlan, adapter: Adapter) -> tuple[Setup, Sequence[Visit]]:
+    """Run the workload's setup, and return its result and the trial's sessions."""
+    earlier = next(iter(plan.setups), None)
+    setup = await adapter.setup(plan.scenario.customers, plan.progress, earlier)
+    plan.setups[:] = [setup]
+    visits = schedule(plan.scenario, plan.seed, setup.choices)
+    await adapter.announce(visits, plan.progress)
+    return setup, visits
+
+
 async def _measure(plan: TrialPlan, session: Session) -> None:
     adapter, folder = session.adapter, plan.folder
-    designs = await adapter.catalogue()
-    visits = schedule(plan.scenario, plan.seed, len(designs))
-    load = await _load_of(plan, adapter, visits, len(designs))
+    setup, visits = await _set_up(plan, adapter)
+    load = await _load_of(plan, adapter, visits, setup)
     try:
         plan.progress(f"provisioning {plan.scenario.customers} customers")
         began_s = monotonic()
         provisioning = await load.provision(plan.progress)
         provisioning["provisioning_s"] = monotonic() - began_s
-        control = None if plan.is_probe else session.control()
-        if control is not None:
-            plan.progress("measuring idle CPU")
-            idle_s = min(IDLE_SHARE * plan.scenario.phases.baseline_s, IDLE_S_MAX)
-            idle = await idle_cores(control, max(IDLE_S, idle_s))
-            shelf_ms = await shelf_cpu_ms(adapter, control, visits, idle)
-            found = {IDLE_CORES: idle, SHELF_CPU_MS: shelf_ms}
-            provisioning |= {k: v for k, v in found.items() if v is not None}
+        if not plan.is_probe:
+            provisioning |= await _cpu_without_load(session, visits)
         known = {
             **plan.facts,
             "seed": plan.seed,
-            "designs": [asdict(design) for design in designs],
+            "designs": list(setup.items),
             "provisioning": provisioning,
             "reads": adapter.reads,
         }
@@ -149,7 +171,7 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
         await load.finish()
     audit_error: str | None = "a probe is not audited"
     if not plan.is_probe:
-        plan.progress("reading the orders back")
+        plan.progress(f"reading the {plan.scenario.workload.plural} back")
         audit_error = await _store_audit(session)
     start_ns = session.clock.start_ns
     observations = LineWriter(folder / OBSERVATIONS)
@@ -165,6 +187,21 @@ async def _measure(plan: TrialPlan, session: Session) -> None:
     }
     whole = {**known, "audit_error": audit_error, **report.facts, **facts}
     write_json(folder / WHOLE, whole)
+
+
+async def _cpu_without_load(
+    session: Session, visits: Sequence[Visit]
+) -> dict[str, float]:
+    """Measure the target's idle CPU use, and the CPU time of the main read."""
+    if (control := session.control()) is None:
+        return {}
+    session.progress("measuring idle CPU")
+    idle_s = min(IDLE_SHARE * session.scenario.phases.baseline_s, IDLE_S_MAX)
+    idle = await idle_cores(control, max(IDLE_S, idle_s))
+    read = session.scenario.workload.main_read
+    read_ms = await shelf_cpu_ms(session.adapter, control, visits, idle, read)
+    found = {IDLE_CORES: idle, SHELF_CPU_MS: read_ms}
+    return {name: value for name, value in found.items() if value is not None}
 
 
 async def _limits(plan: TrialPlan, session: Session) -> AbstractContextManager[None]:
@@ -185,14 +222,23 @@ def _silence(plan: TrialPlan) -> dict[str, float]:
 
 
 async def _load_of(
-    plan: TrialPlan, adapter: Adapter, visits: Sequence[Visit], designs: int
+    plan: TrialPlan, adapter: Adapter, visits: Sequence[Visit], setup: Setup
 ) -> Load:
     if plan.pool is None:
         return Generator(plan.scenario, adapter, visits)
     files = client_files(plan.running.folder)
     descriptor, distances = plan.running.descriptor, plan.running.distances
     scenario = commands.without_commands(plan.scenario)
-    share = Assignment(scenario, plan.seed, designs, descriptor, files)
+    source = None if plan.workload is None else plan.workload.source
+    share = Assignment(
+        scenario,
+        plan.seed,
+        setup.choices,
+        descriptor,
+        files,
+        setup=setup,
+        workload=source,
+    )
     if distances is not None:
         places = range(len(distances.sites))
         entrances = [await distances.entrances(descriptor, site) for site in places]
@@ -258,7 +304,10 @@ async def _last_look(session: Session) -> None:
     """Read back the stored orders after Ctrl-C, so that lost orders are still detected.
     A second Ctrl-C cancels the read.
     """
-    session.progress("interrupted: reading the orders back (Ctrl-C again: leave now)")
+    plural = session.scenario.workload.plural
+    session.progress(
+        f"interrupted: reading the {plural} back (Ctrl-C again: leave now)"
+    )
     with suppress(TimeoutError, BenchError):
         async with asyncio.timeout(CLEANUP_TIMEOUT_S):
             await _store_audit(session)
@@ -266,6 +315,8 @@ async def _last_look(session: Session) -> None:
 
 async def _store_audit(session: Session) -> str | None:
     """Read back the target's orders and save them. Return the error text on failure."""
+    if not session.scenario.workload.audited:
+        return NO_READ_BACK
     if any(line["event"] == HEAL_FAILED for line in session.happened):
         return "the fault was not healed"
     try:
@@ -307,7 +358,7 @@ async def _give_up(session: Session, load: Load, visits: Sequence[Visit]) -> flo
     """
     scenario = session.scenario
     planned = sum(
-        step.operation == "place_order"
+        step.operation in scenario.workload.counted
         for visit in visits
         if visit.start_s >= scenario.phases.warmup_s
         for step in visit.steps
@@ -360,19 +411,22 @@ async def idle_cores(control: Control, seconds: float) -> float | None:
 
 
 async def shelf_cpu_ms(
-    adapter: Adapter, control: Control, plan: Sequence[Visit], idle: float | None = None
+    adapter: Adapter,
+    control: Control,
+    plan: Sequence[Visit],
+    idle: float | None = None,
+    read: str = SHOP.main_read,
 ) -> float | None:
-    """Measure the CPU milliseconds of one catalogue read, excluding idle CPU use.
+    """Measure the CPU milliseconds of the operation `read`, excluding idle CPU use.
 
-    `idle` is the number of cores that the target uses without load. A catalogue read
-    fetches every candle design with its price and stock, as the storefront does.
-    Returns None if `plan` contains no catalogue read, or if a read fails.
+    `idle` is the number of cores that the target uses without load. Returns None if
+    `plan` does not contain the operation, or if it fails.
     """
     found = [
         Operation(session, position, step, None, attempt=1)
         for session in plan[:100]
         for position, step in enumerate(session.steps)
-        if step.operation == "browse"
+        if step.operation == read
     ]
     if not found:
         return None
@@ -394,12 +448,17 @@ async def shelf_cpu_ms(
 
 
 async def _look(adapter: Adapter, operation: Operation, until: float) -> int:
-    """Read the catalogue repeatedly until the monotonic time `until`. Return the number
+    """Repeat a read until the monotonic time `until`. Return the number
     of reads, or 0 if one failed.
     """
     count = 0
     while monotonic() < until:
-        if (await adapter.perform(operation)).outcome is not Outcome.OK:
+        try:
+            async with asyncio.timeout(READ_TIMEOUT_S):
+                answer = await adapter.perform(operation)
+        except TimeoutError:
+            return 0
+        if answer.outcome is not Outcome.OK:
             return 0
         count += 1
     return count

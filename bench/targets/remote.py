@@ -25,9 +25,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from chandlery.bench.clients.chain import PURSE_WEI, read_funders
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.clients.transactions import PURSE_WEI, read_funders
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.descriptor import (
     ChainFacts,

@@ -6,6 +6,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 
 from chandlery.bench.errors import BenchError, Fields, nearest, reading, shown
+from chandlery.bench.workload.adapting import with_workload
+from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import (
     CLIENTS,
     CURVES,
@@ -14,7 +16,6 @@ from chandlery.bench.workload.scenario import (
     LOAD_S_MAX,
     MAIN_ROLES,
     NAME_MAX,
-    OPERATIONS,
     PAST_ORDERS_MAX,
     PRIMARY,
     RATE_MAX,
@@ -49,6 +50,7 @@ from chandlery.bench.workload.settings import (
     Tables,
     completed,
 )
+from chandlery.bench.workload.shop import SHOP
 from chandlery.common.documents import parse_toml, read_text
 from chandlery.common.settings import OneOf, Within
 
@@ -74,7 +76,12 @@ def find_scenario(name: str) -> Path:
 Check: TypeAlias = Callable[[Scenario], Iterable[str]]
 
 
-def load_scenario(path: Path, cities: str = "", check: Check | None = None) -> Scenario:
+def load_scenario(
+    path: Path,
+    cities: str = "",
+    check: Check | None = None,
+    workload: WorkloadProfile = SHOP,
+) -> Scenario:
     """Read and validate the scenario file of a new run.
 
     A setting that has no effect is an error. `cities` is a comma-separated list of
@@ -84,12 +91,22 @@ def load_scenario(path: Path, cities: str = "", check: Check | None = None) -> S
     with reading():
         text = read_text(path, TEXT_BYTES_MAX)
         own = parse_toml(text, path.name)
+    if "workload" in own:
+        raise BenchError(
+            f"{path.name}.workload: only a stored run has this table; remove it, and "
+            "name the file with --workload"
+        )
     if cities:
         from chandlery.bench.workload.sites import city_tables
 
         if "site" in own:
             raise BenchError(f"--sites: {path.name} has a [[site]] of its own")
         text = f"{text.rstrip()}\n{city_tables(cities)}"
+    if not workload.is_builtin:
+        import tomlkit
+
+        tables, is_shipped = parse_toml(text, path.name), path.parent == SHIPPED
+        text = tomlkit.dumps(with_workload(tables, path.name, is_shipped, workload))
     scenario, problems = _read(text, path.name)
     _check(scenario, path.name, problems, EFFECTS)
     problems.lines += _overridden(own, scenario, problems.broken, path.name)
@@ -181,7 +198,7 @@ def _read(text: str, where: str) -> tuple[Scenario, Problems]:
 
         text = tomlkit.dumps(tables)
     fields = LenientFields.of(tables, where, problems, "")
-    fields.expect((*TABLES, "extends"))
+    fields.expect((*TABLES, "extends", "workload"))
     general = fields.record(GeneralSettings)
 
     def table(name: str, kind: type, **defaults: object) -> Any:
@@ -221,6 +238,7 @@ def _read(text: str, where: str) -> tuple[Scenario, Problems]:
         site_arrivals=arrivals[1],
         hosts=each("host", lambda item: item.record(HostChoice)),
         externals=each("external", lambda item: item.record(External)),
+        workload=table("workload", WorkloadProfile) if "workload" in own else SHOP,
     )
     _check(scenario, where, problems, CONSTRAINTS)
     return scenario, problems
@@ -344,15 +362,23 @@ def _check_primary(scenario: Scenario) -> Iterator[str]:
     return _unknown(scenario.primary, PRIMARY, "primary")
 
 
-def _check_steps(steps: Sequence[str], place: str) -> Iterator[str]:
-    yield from _unknown(steps, OPERATIONS, f"{place}.steps")
-    if "track" in steps and "place_order" not in steps[: steps.index("track")]:
-        yield f".{place}.steps: 'track' needs an order; put 'place_order' before it"
+def _check_steps(
+    steps: Sequence[str], workload: WorkloadProfile, place: str
+) -> Iterator[str]:
+    yield from _unknown(steps, workload.names, f"{place}.steps")
+    for one in workload.operations:
+        if not one.needs or one.name not in steps:
+            continue
+        if one.needs not in steps[: steps.index(one.name)]:
+            yield (
+                f".{place}.steps: '{one.name}' needs an {workload.noun}; put "
+                f"'{one.needs}' before it"
+            )
 
 
 def _check_sessions(scenario: Scenario) -> Iterator[str]:
     for number, kind in enumerate(scenario.sessions):
-        yield from _check_steps(kind.steps, f"session[{number}]")
+        yield from _check_steps(kind.steps, scenario.workload, f"session[{number}]")
 
 
 def _check_customers(scenario: Scenario) -> Iterator[str]:
@@ -366,7 +392,7 @@ def _check_loads(scenario: Scenario) -> Iterator[str]:
     if scenario.knee is None and any(load.of_knee for load in scenario.loads):
         yield ": a load has of_knee; add [knee] to say how to search it"
     for number, load in enumerate(scenario.loads):
-        yield from _check_steps(load.steps, f"load[{number}]")
+        yield from _check_steps(load.steps, scenario.workload, f"load[{number}]")
 
 
 def _check_sweep(scenario: Scenario) -> Iterator[str]:
@@ -383,7 +409,8 @@ def _check_sweep(scenario: Scenario) -> Iterator[str]:
     if knee.repeats % 2 == 0:
         yield ".knee.repeats: a majority needs an odd number"
     if scenario.orders_per_session <= 0:
-        yield ".knee: no session places an order to judge by"
+        counted = " or ".join(scenario.workload.counted)
+        yield f".knee: no session has a step to judge by; add {counted}"
 
 
 def _check_faults(scenario: Scenario) -> Iterator[str]:
@@ -479,10 +506,10 @@ def _check_arrivals(scenario: Scenario) -> Iterator[str]:
 
 CONSTRAINTS: dict[Check, str] = {
     _check_primary: "primary",
-    _check_sessions: "session",
+    _check_sessions: "session workload",
     _check_customers: "customers",
-    _check_loads: "load knee",
-    _check_sweep: "knee session load",
+    _check_loads: "load knee workload",
+    _check_sweep: "knee session load workload",
     _check_faults: "fault phases site",
     _check_commands: "fault",
 }

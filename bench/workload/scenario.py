@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from chandlery.bench.workload.sites import Site
 
 SIZES = ("quick", "standard", "full")
-OPERATIONS = ("browse", "place_order", "track", "read_profile", "change_address")
-WRITES = ("place_order", "change_address")
 CLIENTS = ("aiohttp", "httptools")
 FAULT_KINDS = kinds_for(Scope.COMPONENT)
 """The kinds of faults that a scenario may inject."""
@@ -205,7 +203,8 @@ class RetryRule:
 @dataclass(frozen=True, slots=True)
 class SessionKind:
     """One type of client session. By default, half of the sessions buy, 40 % only
-    browse, and 10 % change their address.
+    browse, and 10 % change their address. With `--workload`, the default is one
+    operation per session, drawn by the workload's weights.
     """
 
     name: str
@@ -213,8 +212,9 @@ class SessionKind:
     weight: Annotated[float, Within(1e-6)]
     """How often this type of session occurs, relative to the other types. Required."""
     steps: tuple[str, ...]
-    """The operations, in order: `browse`, `place_order`, `track`, `read_profile` or
-    `change_address`. `track` needs an earlier `place_order`. Required.
+    """The operations, in order. The shop has `browse`, `place_order`, `track`,
+    `read_profile` and `change_address`, and `track` needs an earlier `place_order`.
+    With `--workload`, name that file's operations. Required.
     """
 
 

@@ -13,7 +13,6 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from hashlib import shake_128
 from itertools import accumulate, islice, pairwise
 from random import Random
 from typing import overload
@@ -279,15 +278,3 @@ def counted_inside(session: Session, shards: int) -> Session:
 def customer_of(inside: int, shard: int, shards: int) -> int:
     """Convert a customer's number within its shard (`inside`) to its global number."""
     return inside * shards + shard
-
-
-# Size of an encrypted delivery address: an ephemeral P-256 point, a nonce, an
-# authentication tag and a short address.
-ENVELOPE_BYTES = 125
-
-
-def sealed_address(session: int, version: int) -> bytes:
-    """Return pseudorandom bytes that stand in for an encrypted delivery address. Every
-    target gets the same bytes. A different `version` gives a different address.
-    """
-    return shake_128(f"address/{session}/{version}".encode()).digest(ENVELOPE_BYTES)

@@ -26,3 +26,4 @@ SHOP = WorkloadProfile(
     plural="orders",
     compares_values=True,
 )
+OPERATIONS, WRITES = SHOP.names, SHOP.writes

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.clients.contract import Account, Fees
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import RpcRefusal
+from chandlery.bench.clients.wallets import Account, Fees
 from chandlery.bench.commands import sustained as yardstick
 from chandlery.bench.commands.sustained import (
     Crowd,

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from eth_account import Account
 from eth_utils.address import to_canonical_address
 
+from chandlery.bench.shop.data import sealed_address
 from chandlery.bench.targets.launch import ACCOUNTS, SHOP, Running
-from chandlery.bench.workload.schedule import sealed_address
 from chandlery.common.documents import read_json
 from chandlery.common.timing import wait_until
 from chandlery.shop_contract.artifact import encode_call

@@ -73,7 +73,7 @@ RECENT = 200
 # Number of customer sessions whose transactions are signed in advance, before a shop
 # opens.
 SIGNED = 50
-SIGNING = "chandlery.bench.clients.chain"
+SIGNING = "chandlery.bench.shop.chain"
 NEW = "This shop is new, so it started without orders."
 ONE_ORDER = ("one-order", "Only one counts.")
 

@@ -10,7 +10,10 @@ from unittest.mock import AsyncMock
 import pytest
 from dnslib import QTYPE, RR, A, DNSRecord
 
-from chandlery.bench.clients.central import (
+from chandlery.bench.clients.http import Reply, RequestFailed
+from chandlery.bench.clients.nodes import Nodes
+from chandlery.bench.errors import BenchError
+from chandlery.bench.shop.central import (
     CentralAdapter,
     Names,
     SignedIn,
@@ -18,9 +21,6 @@ from chandlery.bench.clients.central import (
     _refused,
     read_copies,
 )
-from chandlery.bench.clients.http import Reply, RequestFailed
-from chandlery.bench.clients.nodes import Nodes
-from chandlery.bench.errors import BenchError
 
 
 def reply(status: int, reason: str | None = None) -> Reply:
@@ -295,7 +295,7 @@ async def test_without_name_servers_the_last_answer_is_used(
     server, names = await serve(ttl_s=0)
     assert await names.base_url(0) == "http://127.0.1.1:8080"
     server.is_silent = True
-    monkeypatch.setattr("chandlery.bench.clients.central.TIMEOUT_S", 0.05)
+    monkeypatch.setattr("chandlery.bench.shop.central.TIMEOUT_S", 0.05)
     assert await names.base_url(0) == "http://127.0.1.1:8080"
     assert await names.base_url(1) is None, "never resolved"
     server.transport.close()
@@ -355,8 +355,8 @@ async def test_whoever_is_signed_out_signs_in_again_once_for_the_whole_page() ->
 async def test_sessions_are_renewed_before_they_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("chandlery.bench.clients.central.RENEWED_AFTER_S", 0.01)
-    monkeypatch.setattr("chandlery.bench.clients.central.RETRY_S", 0.01)
+    monkeypatch.setattr("chandlery.bench.shop.central.RENEWED_AFTER_S", 0.01)
+    monkeypatch.setattr("chandlery.bench.shop.central.RETRY_S", 0.01)
     shop = Accounts()
     shoppers = SignedIn(shop)
     await shoppers.create(2, lambda text: None)

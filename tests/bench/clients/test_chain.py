@@ -5,17 +5,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
-from chandlery.bench.clients.chain import (
-    FEE_HEADROOM,
-    ChainAdapter,
-    first_order,
-    read_fees,
-    read_funders,
-)
-from chandlery.bench.clients.contract import Account, Shop
 from chandlery.bench.clients.interface import Operation
+from chandlery.bench.clients.transactions import FEE_HEADROOM, read_fees, read_funders
+from chandlery.bench.clients.wallets import Account
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome
+from chandlery.bench.shop.chain import ChainAdapter, first_order
+from chandlery.bench.shop.contract import Shop
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.schedule import Session, Step, make_plan
 
@@ -41,7 +37,7 @@ async def test_browsing_reads_names_and_every_shelf_in_one_request() -> None:
     shop, node = Shop("0x" + "11" * 20), Node()
     shop.take_shelves([SHELF] * 5, scents=2)
     adapter = ChainAdapter(["http://127.0.0.1:1"], ["node1"], shop, [], "aiohttp")
-    adapter._nodes.batch = node.batch
+    adapter.client._nodes.batch = node.batch
     step = Step("browse", 0.0, 0, 1, "")
     session = Session(0, 0.0, 0, "window shopper", (step,))
     answer = await adapter.perform(Operation(session, 0, step, None))
@@ -54,8 +50,8 @@ async def test_browsing_reads_names_and_every_shelf_in_one_request() -> None:
 def test_receipts_and_health_are_asked_for_outside_the_line_of_shoppers() -> None:
     shop = Shop("0x" + "11" * 20)
     adapter = ChainAdapter(["http://127.0.0.1:1"], ["node1"], shop, [], "aiohttp")
-    for asking in (adapter._watcher, adapter._health):
-        assert asking._nodes._http is not adapter._nodes._http
+    for asking in (adapter.client.watcher, adapter.client._health):
+        assert asking._nodes._http is not adapter.client._nodes._http
 
 
 # Before the load starts, the client determines the fees and the first order number.

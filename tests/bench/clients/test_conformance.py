@@ -19,9 +19,9 @@ import pytest
 from aiohttp import web
 
 from chandlery.bench.analysis.orders import run_checks
-from chandlery.bench.clients.factory import make_adapter
 from chandlery.bench.clients.interface import Adapter, Operation
 from chandlery.bench.errors import BenchError
+from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.results.samples import Attempt, Outcome, Record
 from chandlery.bench.targets.launch import (
     Child,

@@ -11,27 +11,25 @@ import pytest
 from eth_account import Account as Reference
 
 from chandlery.bench.clients import nodes as heights
-from chandlery.bench.clients.chain import ChainAdapter
-from chandlery.bench.clients.contract import (
+from chandlery.bench.clients.http import RequestFailed
+from chandlery.bench.clients.interface import Answer, Operation
+from chandlery.bench.clients.nodes import Nodes, RpcRefusal, all_reach
+from chandlery.bench.clients.state import agreeing, read_logs
+from chandlery.bench.clients.wallets import Account, Call, Fees, Wallets
+from chandlery.bench.commands.sustained import Progress, followed, settled
+from chandlery.bench.errors import BenchError
+from chandlery.bench.results.samples import Outcome
+from chandlery.bench.shop.chain import ChainAdapter
+from chandlery.bench.shop.contract import (
     PLACED,
-    Account,
-    Call,
-    Fees,
     Shop,
-    Wallets,
-    _placed_logs,
-    agreeing,
     order_in,
     placed_of,
     read_height,
     read_witnesses,
 )
-from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.interface import Answer, Design, Operation
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal, all_reach
-from chandlery.bench.commands.sustained import Progress, followed, settled
-from chandlery.bench.errors import BenchError
-from chandlery.bench.results.samples import Outcome
+from chandlery.bench.shop.data import Design
+from chandlery.bench.workload.declared import NO_LIMITS
 from chandlery.bench.workload.schedule import Session, Step
 from chandlery.common.ethereum import rlp
 from chandlery.shop_contract.artifact import encode_call
@@ -49,6 +47,8 @@ class Stingy:
     """A fake node with three logs per block, which returns at most `most`
     per request.
     """
+
+    limits = NO_LIMITS
 
     def __init__(self, most: int) -> None:
         self.most = most
@@ -68,7 +68,7 @@ async def test_a_span_that_is_refused_is_asked_for_in_parts_and_stays_in_order()
     None
 ):
     node = Stingy(most=30)
-    found = await _placed_logs(cast("Nodes", node), SHOP, 100, 149)
+    found = await read_logs(cast("Nodes", node), {}, 100, 149)
     assert found == [f"{n}/{k}" for n in range(100, 150) for k in range(3)]
     told = [(a, b) for a, b in node.asked if 3 * (b - a + 1) <= 30]
     assert len(told) == 8
@@ -76,7 +76,7 @@ async def test_a_span_that_is_refused_is_asked_for_in_parts_and_stays_in_order()
 
 async def test_a_single_block_that_is_refused_is_an_error() -> None:
     with pytest.raises(RpcRefusal, match="too many results"):
-        await _placed_logs(cast("Nodes", Stingy(most=2)), SHOP, 7, 20)
+        await read_logs(cast("Nodes", Stingy(most=2)), {}, 7, 20)
 
 
 class Catching(Nodes):
@@ -287,8 +287,8 @@ async def test_what_another_visit_may_still_hand_in_has_not_certainly_failed() -
     made = wallets(plan)
     nobody = [f"http://{CLOSED_PORT}"]
     adapter = ChainAdapter(nobody, ["node1"], Shop("0x" + "11" * 20), [], "aiohttp")
-    adapter._wallets = made
-    await adapter._nodes.open()
+    adapter.client.wallets = made
+    await adapter.client._nodes.open()
     try:
         operation = Operation(first, 0, STEP, None, attempt=1)
         assert (await adapter.perform(operation)).outcome == Outcome.FAILED
@@ -299,7 +299,7 @@ async def test_what_another_visit_may_still_hand_in_has_not_certainly_failed() -
         last = Operation(second, 0, STEP, None, attempt=1)
         assert (await adapter.perform(last)).outcome == Outcome.FAILED
     finally:
-        await adapter._nodes.close()
+        await adapter.client._nodes.close()
 
 
 class Pools(Nodes):
@@ -334,8 +334,8 @@ class Impatient:
     def __init__(self) -> None:
         self.nodes, self.plan = Pools(), visits(*range(60))
         self.adapter = ChainAdapter(self.nodes.urls, ["1", "2"], SHOP, [], "aiohttp")
-        self.adapter._nodes = self.adapter._watcher._nodes = self.nodes
-        self.adapter._wallets = self.wallets = wallets(self.plan)
+        self.adapter.client._nodes = self.adapter.client.watcher._nodes = self.nodes
+        self.adapter.client.wallets = self.wallets = wallets(self.plan)
 
     async def orders(self, visit: int, node: int = 0) -> Answer | None:
         """Place an order. Return None if it was accepted, or else the result."""
@@ -367,7 +367,9 @@ async def test_what_became_final_after_its_visit_left_is_not_sent_again() -> Non
     await customer.orders(0)
     signed = customer.wallets.transaction(customer.plan[0], 0, call_of)
     receipt = {"blockNumber": "0x1", "status": "0x1", "logs": []}
-    customer.adapter._watcher._resolve({**receipt, "transactionHash": signed.digest}, 0)
+    customer.adapter.client.watcher._resolve(
+        {**receipt, "transactionHash": signed.digest}, 0
+    )
     await customer.orders(1, node=1)
     assert customer.nodes.nonces == [[0], [1]]
     assert customer.wallets.rebroadcast(0, 1) == []

@@ -9,10 +9,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from chandlery.bench.clients.central import Entrances
 from chandlery.bench.clients.failover import Endpoints, Health
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.clients.nodes import Nodes
+from chandlery.bench.clients.service import Entrances
 from tests.central_baseline.waiting import until
 
 

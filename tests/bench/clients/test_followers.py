@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.clients.chain import ChainAdapter
-from chandlery.bench.clients.contract import Shop
 from chandlery.bench.clients.control import Control
-from chandlery.bench.clients.factory import make_adapter
 from chandlery.bench.clients.interface import Answer, Operation
+from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.results.samples import Outcome
+from chandlery.bench.shop.chain import ChainAdapter
+from chandlery.bench.shop.contract import Shop
 from chandlery.bench.targets.launch import Launcher
 from chandlery.bench.workload.schedule import Session, Step
 
@@ -36,33 +36,36 @@ def adapter() -> ChainAdapter:
 
 def readers(adapter: ChainAdapter, step: Step) -> list[int]:
     """Return the node that each of eight customers reads from."""
-    return [adapter._readers_for(operation_of(step, n)).choose(n) for n in range(8)]
+    client = adapter.client
+    if step is BROWSE:
+        return [client._readers.choose(n) for n in range(8)]
+    return [client._readers_for(n).choose(n) for n in range(8)]
 
 
 def test_reads_and_writes_are_spread_evenly_over_their_nodes(adapter) -> None:
     assert readers(adapter, BROWSE) == [4, 5] * 4
-    assert [adapter._writers.choose(n) for n in range(8)] == [0, 1, 2, 3] * 2
+    assert [adapter.client._writers.choose(n) for n in range(8)] == [0, 1, 2, 3] * 2
 
 
 def test_writes_never_fail_over_to_a_follower(adapter) -> None:
-    adapter._nodes.leave_out(3)
-    chosen = {adapter._writers.choose(3, attempt) for attempt in range(1, 9)}
+    adapter.client._nodes.leave_out(3)
+    chosen = {adapter.client._writers.choose(3, attempt) for attempt in range(1, 9)}
     assert chosen == VALIDATORS - {3}
 
 
 def test_reads_fail_over_to_a_follower_first_and_then_to_validators(adapter) -> None:
-    adapter._nodes.leave_out(5)
+    adapter.client._nodes.leave_out(5)
     assert set(readers(adapter, BROWSE)) == {4}
-    adapter._nodes.leave_out(4)
+    adapter.client._nodes.leave_out(4)
     assert set(readers(adapter, BROWSE)) == VALIDATORS
 
 
 def test_own_data_is_read_only_from_nodes_that_have_the_last_write(adapter) -> None:
-    adapter._written_in = dict.fromkeys(range(8), 7)
-    adapter._watcher.reached = [6, 7, 6, 6, 6, 6]
+    adapter.client._written_in = dict.fromkeys(range(8), 7)
+    adapter.client.watcher.reached = [6, 7, 6, 6, 6, 6]
     assert set(readers(adapter, TRACK)) == {1}
     assert set(readers(adapter, BROWSE)) == FOLLOWERS
-    adapter._watcher.reached[5] = 7
+    adapter.client.watcher.reached[5] = 7
     assert set(readers(adapter, TRACK)) == {5}
 
 
@@ -80,7 +83,7 @@ async def test_order_is_tracked_although_the_follower_is_dead(tmp_path: Path) ->
             placed: Answer = await client.perform(operation_of(ORDER, order=None))
             track = operation_of(TRACK, order=placed.order)
             async with asyncio.timeout(60):
-                while client._readers_for(track).choose(0) != 1:  # noqa: ASYNC110
+                while client.client._readers_for(0).choose(0) != 1:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
             assert (await client.perform(track)).outcome is Outcome.OK
             await control.request("kill", component="node2")

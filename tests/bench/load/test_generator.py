@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from chandlery.bench.analysis.trial import gates
-from chandlery.bench.clients.interface import Answer, Design, Operation, Progress
+from chandlery.bench.clients.interface import Answer, Operation, Progress
 from chandlery.bench.load import generator as module
 from chandlery.bench.load.generator import (
     REAL_TIME,
@@ -41,6 +41,7 @@ from chandlery.bench.results.samples import (
     Record,
     read_lines,
 )
+from chandlery.bench.shop.data import Design
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import Phases, RetryRule, Scenario
 from chandlery.bench.workload.schedule import Session, Step

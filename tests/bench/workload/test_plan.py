@@ -10,10 +10,10 @@ from statistics import fmean, pvariance
 
 import pytest
 
+from chandlery.bench.shop.data import ENVELOPE_BYTES, sealed_address
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import Fault, RatePoint
 from chandlery.bench.workload.schedule import (
-    ENVELOPE_BYTES,
     Schedule,
     arrival_times,
     counted_inside,
@@ -25,7 +25,6 @@ from chandlery.bench.workload.schedule import (
     plan_inside,
     rate_at,
     schedule,
-    sealed_address,
     shard_of,
     shard_plan,
 )

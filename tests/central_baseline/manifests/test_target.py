@@ -8,7 +8,7 @@ import compose_spec
 import pytest
 import yaml
 
-from chandlery.bench.clients.factory import make_adapter
+from chandlery.bench.load.factory import make_adapter
 from chandlery.bench.results.descriptor import RUNG_COMPONENTS, load_descriptor
 from tests.commands import called
 

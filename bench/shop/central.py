@@ -1,4 +1,4 @@
-"""The benchmark's client for the centralized shop, which uses its API like a browser.
+"""The shop's workload on the centralized backend, which uses its API like a browser.
 
 One request places and pays for an order. The order's reference is also its idempotency
 key, so a retry returns the first order. The durability of an acknowledged order is
@@ -27,21 +27,33 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from chandlery.bench.clients.failover import RECONNECT_TIMEOUT_S, Endpoints, Health
-from chandlery.bench.clients.http import HttpClient, Reply, RequestFailed
+from chandlery.bench.clients.failover import RECONNECT_TIMEOUT_S
+from chandlery.bench.clients.http import Reply, RequestFailed
 from chandlery.bench.clients.interface import (
-    SERVED,
     Answer,
-    Design,
-    Operation,
     Progress,
+    RequestError,
+    Setup,
+    Shard,
 )
 from chandlery.bench.clients.nodes import RETURNS_MAX, STILL_S, CatchUp
+from chandlery.bench.clients.service import ServiceClient
 from chandlery.bench.errors import BenchError
+from chandlery.bench.harness.definition import read, write
+from chandlery.bench.harness.service import (
+    ServiceUser,
+    ServiceWorkload,
+    ServiceWorkloadAdapter,
+)
 from chandlery.bench.results.descriptor import Descriptor
 from chandlery.bench.results.samples import Audit, OrderFact, Outcome, Witness
-from chandlery.bench.workload.scenario import WRITES
-from chandlery.bench.workload.schedule import Session, sealed_address
+from chandlery.bench.shop.data import (
+    Design,
+    check_same_catalogue,
+    sealed_address,
+    setup_of,
+)
+from chandlery.bench.workload.schedule import Session
 from chandlery.common.dns import TIMEOUT_S, resolve
 from chandlery.common.documents import Unreadable, read_json
 from chandlery.common.processes.placement import ACCESS_HEADER
@@ -263,28 +275,99 @@ def _witness(name: str, copy: dict[str, Any] | None, wanted: int | None) -> Witn
     return Witness(name, -1, problem, "")
 
 
-class Entrances(Endpoints):
-    """The public addresses of a shop. `http` sends their health checks."""
+class ShopOnServers(ServiceWorkload):
+    """The shop's operations, as requests to its HTTP API."""
 
-    def __init__(self, descriptor: Descriptor, http: HttpClient) -> None:
-        super().__init__([endpoint.url for endpoint in descriptor.endpoints])
-        self.components = [endpoint.component for endpoint in descriptor.endpoints]
-        self._roles = {part.name: part.role for part in descriptor.components}
-        self._http = http
+    def __init__(self, shoppers: SignedIn) -> None:
+        self.shoppers = shoppers
+        self.designs: list[Design] = []
 
-    async def is_healthy(self, node: int) -> bool:
-        """Return whether an entrance can serve requests. A proxy responds by itself,
-        so that one silent app server does not fail the checks of every proxy.
-        """
-        is_proxy = self._roles.get(self.components[node]) in ("balancer", "edge")
-        url = self.urls[node] + ("/edge-health" if is_proxy else "/health")
-        return (await self._http.request("GET", url)).status < 500
+    @read
+    async def browse(self, user: ServiceUser) -> None:
+        """Read the whole catalogue, without decoding it."""
+        send = partial(user.send, "GET", "/api/catalogue", expected_key=b'"skus"')
+        await _served(send, is_write=False)
+
+    @write
+    async def place_order(self, user: ServiceUser) -> Answer:
+        """Order and pay with one request."""
+        step = user.operation.step
+        design = self.designs[step.design]
+        purchase = {
+            "reference": user.key,
+            "design": {
+                "shape": design.shape,
+                "size": design.size,
+                "scent": design.scent,
+            },
+            "quantity": step.quantity,
+            "maximum_price": str(design.price),
+            "payment": str(design.price * step.quantity),
+        }
+        order = await self._signed_in(user, "POST", "/api/orders", purchase)
+        return Answer(Outcome.OK, order=str(order["id"]), amount=int(order["total"]))
+
+    @read
+    async def track(self, user: ServiceUser) -> None:
+        """Read the order that the session has placed."""
+        await self._signed_in(user, "GET", f"/api/orders/{user.operation.order}")
+
+    @read
+    async def read_profile(self, user: ServiceUser) -> None:
+        """Read the customer's delivery address."""
+        await self._signed_in(user, "GET", "/api/profile")
+
+    @write(audit=False)
+    async def change_address(self, user: ServiceUser) -> None:
+        """Store a new delivery address."""
+        operation = user.operation
+        delivery = sealed_address(operation.session.number, operation.position + 1)
+        body = {"delivery": "0x" + delivery.hex()}
+        await self._signed_in(user, "PUT", "/api/profile/delivery", body)
+
+    def _signed_in(
+        self, user: ServiceUser, method: str, path: str, body: object = None
+    ) -> Awaitable[Any]:
+        send = partial(self._send_as, user, method, path, body)
+        return _served(send, is_write=body is not None)
+
+    async def _send_as(
+        self, user: ServiceUser, method: str, path: str, body: object
+    ) -> Reply:
+        """Send a customer's request, and sign in again if the shop asks for that."""
+        customer = user.operation.session.customer
+        me = self.shoppers.headers(customer)
+        reply = await user.send(method, path, body, me)
+        if reply.status != 401 or reply.reason != SIGNED_OUT:
+            return reply
+        try:
+            await self.shoppers.renew(customer, me)
+        except BenchError:
+            return reply
+        return await user.send(method, path, body, self.shoppers.headers(customer))
 
 
-class CentralAdapter:
-    """A benchmark client for one deployment of the centralized shop."""
+async def _served(send: Callable[[], Awaitable[Reply]], is_write: bool) -> Any:
+    """Return the body of a successful response, or raise RequestError. A request that
+    the shop sheds is sent again after its `Retry-After` delay.
+    """
+    for _ in range(RETURNS_MAX):
+        reply = await send()
+        if reply.retry_after_s is None or reply.reason != SHED:
+            break
+        # Add random jitter, so that clients do not all retry at the same moment.
+        await asyncio.sleep(reply.retry_after_s * random.uniform(1, 2))
+    if reply.status < 300 and reply.body is not None:
+        return reply.body
+    raise RequestError(_refused(reply, is_write))
 
-    reads = "server"
+
+class CentralAdapter(ServiceWorkloadAdapter):
+    """Runs the shop on one centralized deployment. It adds logins and DNS, and audits
+    money, stock and replicas.
+    """
+
+    workload: ShopOnServers
 
     def __init__(
         self,
@@ -293,18 +376,11 @@ class CentralAdapter:
         client: str,
         asks_first: bool = False,
     ) -> None:
-        urls = [endpoint.url for endpoint in descriptor.endpoints]
         self._admin = _read_admin(folder)
-        self._http = HttpClient(urls, client, self._admin["headers"])
-        self._asks_first = asks_first
-        # Health checks have their own connections, so that they do not queue behind
-        # customers' requests.
-        self._checks = HttpClient(urls, client, self._admin["headers"])
-        self._entrances = Entrances(descriptor, self._checks)
-        self._health = Health(self._entrances)
         self._shoppers = SignedIn(self._provision)
-        self._customers: dict[str, int] = {}
-        self._designs: list[Design] = []
+        service = ServiceClient(descriptor, client, self._admin["headers"], asks_first)
+        super().__init__(ShopOnServers(self._shoppers), service)
+        self._http, self._entrances = service.http, service.entrances
         self._is_cached = descriptor.component_with(("cache",)) is not None
         self._names = _names_of(self._admin, descriptor)
         self._databases = [
@@ -320,9 +396,7 @@ class CentralAdapter:
         """Connect, and record the shop's existing orders and escrow balance, so that
         `audit` can exclude them.
         """
-        await self._http.open()
-        await self._checks.open()
-        self._health.open()
+        await super().open()
         async for page in self._orders_after(0):
             self._orders_before = int(page[-1]["id"])
         ledger = _body(await self._as_admin("GET", "/admin/ledger"))
@@ -331,14 +405,23 @@ class CentralAdapter:
     async def close(self) -> None:
         """Close connections."""
         await self._shoppers.close()
-        await self._health.close()
-        await self._checks.close()
-        await self._http.close()
+        await super().close()
+
+    async def setup(
+        self, users: int, progress: Progress, earlier: Setup | None = None
+    ) -> Setup:
+        """Read the catalogue."""
+        return setup_of(await self.catalogue())
+
+    async def join(self, setup: Setup, shard: Shard) -> None:
+        """Read the catalogue in another load generator."""
+        self.shard = shard
+        check_same_catalogue(await self.catalogue(), setup)
 
     async def catalogue(self) -> Sequence[Design]:
         """Return the designs on sale, and record the initial stock for `audit`."""
         body = await self._first_catalogue()
-        self._designs = sorted(
+        self.workload.designs = sorted(
             (
                 Design(**sku["design"], price=int(sku["price"]))
                 for sku in body["skus"]
@@ -347,57 +430,23 @@ class CentralAdapter:
             key=lambda design: (design.shape, design.size, design.scent),
         )
         self._stock_before, _ = _stock(body)
-        return self._designs
+        return self.workload.designs
 
     async def provision(
         self, plan: Sequence[Session], customers: int, progress: Progress
     ) -> dict[str, float]:
         """Create accounts with a delivery address, and sign them in."""
         await self._shoppers.create(customers, progress)
-        self._customers = self._shoppers.numbers
+        self._accounts = self._shoppers.numbers
         return {"accounts": float(customers)}
 
     async def _provision(self, accounts: dict[str, Any]) -> Any:
         return _body(await self._as_admin("POST", "/admin/provision", accounts))
 
-    def accounts(self) -> dict[str, int]:
-        """Return the customer number of each account."""
-        return dict(self._customers)
-
-    def adopt(self, accounts: dict[str, int]) -> None:
-        """Use the accounts that other client instances created, so that `audit`
-        recognises their orders. `accounts` maps each account to its customer number.
-        """
-        self._customers = dict(accounts)
-
-    async def perform(self, operation: Operation) -> Answer:
-        """Make one attempt at an operation."""
-        is_write = operation.step.operation in WRITES
-        try:
-            for _ in range(RETURNS_MAX):
-                reply = await self._request(operation)
-                if reply.retry_after_s is None or reply.reason != SHED:
-                    break
-                # Add random jitter, so that clients do not all retry at the same
-                # moment.
-                await asyncio.sleep(reply.retry_after_s * random.uniform(1, 2))
-        except RequestFailed as broken:
-            return broken.answer(is_write)
-        if reply.status < 300 and reply.body is not None:
-            return _ok(operation, reply)
-        return _refused(reply, is_write)
-
-    async def _request(self, operation: Operation) -> Reply:
-        home = await self._home(operation.session.customer)
-        send = partial(self._request_through, operation)
-        return await self._entrances.attempt(home, operation.attempt, send)
-
-    async def _home(self, customer: int) -> int:
+    async def home_of(self, customer: int) -> int:
         """Return the index of the entrance that a customer prefers."""
         urls, components = self._entrances.urls, self._entrances.components
-        # If the run spans several geographic sites, the nearest entrance is listed
-        # first. Otherwise the customers are spread evenly, unless DNS directs them.
-        home = 0 if self._asks_first else customer % len(urls)
+        home = self.client.home_of(customer)
         if self._names is None:
             return home
         hosts: dict[str, str] = self._admin["dns"].get("balancers") or {}
@@ -405,69 +454,8 @@ class CentralAdapter:
             address = await self._names.address(list(hosts).index(components[home]))
             addresses = [hosts[name] for name in components]
             return addresses.index(address) if address in addresses else home
-        url = None if self._asks_first else await self._names.base_url(customer)
+        url = None if self.client.asks_first else await self._names.base_url(customer)
         return urls.index(url) if url in urls else home
-
-    async def _request_through(self, operation: Operation, entrance: int) -> Reply:
-        reply = await self._request_at(operation, self._entrances.urls[entrance])
-        if reply.status < 500:
-            self._entrances.heard(entrance)
-        return reply
-
-    async def _request_at(self, operation: Operation, at: str) -> Reply:
-        if operation.step.operation == "browse":
-            path = f"{at}/api/catalogue"
-            return await self._http.request("GET", path, expected_key=b'"skus"')
-        me = self._shoppers.headers(operation.session.customer)
-        reply = await self._request_as(me, at, operation)
-        if reply.status != 401 or reply.reason != SIGNED_OUT:
-            return reply
-        try:
-            await self._shoppers.renew(operation.session.customer, me)
-        except BenchError:
-            return reply
-        me = self._shoppers.headers(operation.session.customer)
-        return await self._request_as(me, at, operation)
-
-    async def _request_as(
-        self, me: Mapping[str, str], at: str, operation: Operation
-    ) -> Reply:
-        step = operation.step
-        match step.operation:
-            case "place_order":
-                return await self._http.request(
-                    "POST",
-                    f"{at}/api/orders",
-                    self._purchase(operation),
-                    me,
-                    is_write=True,
-                )
-            case "track":
-                path = f"{at}/api/orders/{operation.order}"
-                return await self._http.request("GET", path, headers=me)
-            case "read_profile":
-                return await self._http.request("GET", f"{at}/api/profile", headers=me)
-            case _:
-                session, position = operation.session, operation.position
-                delivery = sealed_address(session.number, position + 1)
-                body = {"delivery": "0x" + delivery.hex()}
-                path = f"{at}/api/profile/delivery"
-                return await self._http.request("PUT", path, body, me, is_write=True)
-
-    def _purchase(self, operation: Operation) -> dict[str, Any]:
-        step = operation.step
-        design = self._designs[step.design]
-        return {
-            "reference": "0x" + step.reference,
-            "design": {
-                "shape": design.shape,
-                "size": design.size,
-                "scent": design.scent,
-            },
-            "quantity": step.quantity,
-            "maximum_price": str(design.price),
-            "payment": str(design.price * step.quantity),
-        }
 
     async def audit(self) -> Audit:
         """Read all new orders, the escrow balance and the stock from the shop.
@@ -513,7 +501,7 @@ class CentralAdapter:
         try:
             async with asyncio.timeout(RECONNECT_TIMEOUT_S):
                 return (
-                    await self._checks.request("GET", f"{agent}/health")
+                    await self.client.checks.request("GET", f"{agent}/health")
                 ).status == 503
         except (RequestFailed, TimeoutError):
             return False
@@ -558,15 +546,11 @@ class CentralAdapter:
                 yield page["orders"]
             after = page["next_after"]
 
-    def observations(self) -> list[dict[str, Any]]:
-        """Return [], because this client collects no extra data such as blocks."""
-        return []
-
     def _fact(self, order: dict[str, Any]) -> OrderFact:
         return OrderFact(
             order=str(order["id"]),
             reference=str(order["reference"]).removeprefix("0x"),
-            customer=self._customers.get(str(order["buyer"]), -1),
+            customer=self._accounts.get(str(order["buyer"]), -1),
             status=order["status"],
             amount=int(order["total"]),
             quantity=order["quantity"],
@@ -590,13 +574,6 @@ class CentralAdapter:
             f"no private address of the shop answers: {broken}. The addresses are the "
             "'urls' in admin.json; for manifests, see `central manifests --host`"
         )
-
-
-def _ok(operation: Operation, reply: Reply) -> Answer:
-    if operation.step.operation != "place_order":
-        return SERVED
-    body = reply.body
-    return Answer(Outcome.OK, order=str(body["id"]), amount=int(body["total"]))
 
 
 def _refused(reply: Reply, is_write: bool) -> Answer:

@@ -1,0 +1,110 @@
+"""The client of an HTTP service, with failover between its public addresses.
+
+Users fail over between edge servers or load balancers by the rule in `failover`.
+"""
+
+from collections.abc import Mapping
+from functools import partial
+
+from chandlery.bench.clients.failover import Endpoints, Health
+from chandlery.bench.clients.http import HttpClient, Reply
+from chandlery.bench.results.descriptor import Descriptor
+
+HEALTH_PATH = "/health"
+
+
+class Entrances(Endpoints):
+    """The public addresses of a service. `http` sends their health checks."""
+
+    def __init__(
+        self, descriptor: Descriptor, http: HttpClient, health_path: str = HEALTH_PATH
+    ) -> None:
+        super().__init__(
+            [endpoint.url.rstrip("/") for endpoint in descriptor.endpoints]
+        )
+        self.components = [endpoint.component for endpoint in descriptor.endpoints]
+        self._roles = {part.name: part.role for part in descriptor.components}
+        self._http = http
+        self._health_path = health_path
+
+    async def is_healthy(self, node: int) -> bool:
+        """Return whether an entrance can serve requests. A proxy responds by itself,
+        so that one silent app server does not fail the checks of every proxy.
+        """
+        is_proxy = self._roles.get(self.components[node]) in ("balancer", "edge")
+        path = "/edge-health" if is_proxy else self._health_path
+        return (await self._http.request("GET", self.urls[node] + path)).status < 500
+
+
+class ServiceClient:
+    """The connections to one service. `headers` are sent with every request."""
+
+    def __init__(
+        self,
+        descriptor: Descriptor,
+        client: str,
+        headers: Mapping[str, str],
+        asks_first: bool = False,
+        health_path: str = HEALTH_PATH,
+    ) -> None:
+        urls = [endpoint.url for endpoint in descriptor.endpoints]
+        self.http = HttpClient(urls, client, headers)
+        # Health checks have their own connections, so that they do not queue behind
+        # users' requests.
+        self.checks = HttpClient(urls, client, headers)
+        self.entrances = Entrances(descriptor, self.checks, health_path)
+        self.asks_first = asks_first
+        self._health = Health(self.entrances)
+
+    async def open(self) -> None:
+        """Make the connection pools and start the health checks."""
+        await self.http.open()
+        await self.checks.open()
+        self._health.open()
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self._health.close()
+        await self.checks.close()
+        await self.http.close()
+
+    def home_of(self, customer: int) -> int:
+        """Return the index of the entrance that a user prefers. With several geographic
+        sites, the nearest entrance is listed first. Otherwise users are spread evenly.
+        """
+        return 0 if self.asks_first else customer % len(self.entrances.urls)
+
+    async def request(
+        self,
+        home: int,
+        attempt: int,
+        method: str,
+        path: str,
+        body: object = None,
+        headers: Mapping[str, str] | None = None,
+        is_write: bool = False,
+        expected_key: bytes = b"",
+    ) -> Reply:
+        """Send a request to the entrance that the failover rule selects for this
+        attempt. The other arguments are those of `HttpClient.request`.
+        """
+        send = partial(self._send, method, path, body, headers, is_write, expected_key)
+        return await self.entrances.attempt(home, attempt, send)
+
+    async def _send(
+        self,
+        method: str,
+        path: str,
+        body: object,
+        headers: Mapping[str, str] | None,
+        is_write: bool,
+        expected_key: bytes,
+        entrance: int,
+    ) -> Reply:
+        url = self.entrances.urls[entrance] + path
+        reply = await self.http.request(
+            method, url, body, headers, is_write, expected_key
+        )
+        if reply.status < 500:
+            self.entrances.heard(entrance)
+        return reply

@@ -1,0 +1,136 @@
+"""A composite client that wraps a separate client for each geographic site."""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from chandlery.bench.clients.interface import (
+    WHOLE_LOAD,
+    Adapter,
+    Answer,
+    Operation,
+    Progress,
+    Setup,
+    Shard,
+)
+from chandlery.bench.results.samples import Audit
+from chandlery.bench.workload.schedule import (
+    Session,
+    counted_inside,
+    customer_of,
+    customers_in,
+    plan_inside,
+    shard_of,
+)
+
+
+class CustomersAbroad:
+    """A composite client for customers at several geographic sites.
+
+    Each site has its own adapter, and customers are assigned to sites round-robin by
+    customer number. A further adapter, `auditor`, has no emulated network delay. It is
+    used for the benchmark's own reads, such as checking the stored writes.
+    """
+
+    def __init__(self, auditor: Adapter, places: Sequence[Adapter]) -> None:
+        self._auditor = auditor
+        self._places = places
+        self.reads = auditor.reads
+
+    async def open(self) -> None:
+        """Open the client of every site, and the client that checks stored writes."""
+        await self._auditor.open()
+        await asyncio.gather(*(place.open() for place in self._places))
+
+    async def close(self) -> None:
+        """Close all connections."""
+        everybody = (*self._places, self._auditor)
+        await asyncio.gather(*(one.close() for one in everybody))
+
+    async def setup(
+        self, users: int, progress: Progress, earlier: Setup | None = None
+    ) -> Setup:
+        """Run the setup without delays, and pass its result to every site."""
+        setup = await self._auditor.setup(users, progress, earlier)
+        await self.join(setup, WHOLE_LOAD)
+        return setup
+
+    async def join(self, setup: Setup, shard: Shard) -> None:
+        """Give every site the result of the setup."""
+        assert shard == WHOLE_LOAD, "a generator of a pool serves only one site"
+        shards = [Shard(site, len(self._places)) for site in range(len(self._places))]
+        sites = zip(self._places, shards, strict=True)
+        await asyncio.gather(*(site.join(setup, own) for site, own in sites))
+
+    async def announce(self, plan: Sequence[Session], progress: Progress) -> None:
+        """Learn the sessions of the whole trial."""
+        await self._auditor.announce(plan, progress)
+
+    async def catalogue(self) -> Sequence[Any]:
+        """Load the shop's catalogue in every client, and return the designs on sale."""
+        clients: list[Any] = [self._auditor, *self._places]
+        found = await asyncio.gather(*(client.catalogue() for client in clients))
+        return list(found[0])
+
+    async def provision(
+        self, plan: Sequence[Session], customers: int, progress: Progress
+    ) -> dict[str, float]:
+        """Create each site's customers, one site after another. Doing so concurrently
+        would cause nonce conflicts, because all sites are funded from the same
+        accounts.
+        """
+        figures: dict[str, float] = {}
+        count = len(self._places)
+        for site, place in enumerate(self._places):
+            visits = plan_inside(plan, site, count)
+            if not visits[:1]:
+                continue
+            inside = customers_in(customers, site, count)
+            for name, value in (
+                await place.provision(visits, inside, progress)
+            ).items():
+                figures[name] = figures.get(name, 0.0) + value
+        self._auditor.adopt(self.accounts())
+        return figures
+
+    def accounts(self) -> dict[str, int]:
+        """Map the accounts of all sites to their global customer numbers."""
+        count = len(self._places)
+        return {
+            name: customer_of(inside, site, count)
+            for site, place in enumerate(self._places)
+            for name, inside in place.accounts().items()
+        }
+
+    def adopt(self, accounts: dict[str, int]) -> None:
+        """Use the accounts that other client instances created. `accounts` maps each
+        account to its customer number.
+        """
+        self._auditor.adopt(accounts)
+
+    async def perform(self, operation: Operation) -> Answer:
+        """Make one attempt at an operation from the customer's site."""
+        count = len(self._places)
+        site = shard_of(operation.session.customer, count)
+        inside = replace(operation, session=counted_inside(operation.session, count))
+        try:
+            return await self._places[site].perform(inside)
+        finally:
+            operation.accepted_ns, operation.key = inside.accepted_ns, inside.key
+
+    async def audit(self) -> Audit:
+        """Read back the stored writes."""
+        return await self._auditor.audit()
+
+    def observations(self) -> list[dict[str, Any]]:
+        """Return the extra data that the clients collected, such as blocks."""
+        seen = [
+            line
+            for place in self._places
+            for line in place.observations()
+            # Skip the records that describe blocks, because `self._auditor` already
+            # reports every block.
+            if "final_ns" not in line
+        ]
+        return [*self._auditor.observations(), *seen]

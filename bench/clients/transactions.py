@@ -1,0 +1,133 @@
+"""Reads fees and nonces, and sends the transactions that precede a load."""
+
+import asyncio
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from chandlery.bench.clients.interface import Progress
+from chandlery.bench.clients.nodes import Nodes, RpcRefusal, all_reach
+from chandlery.bench.clients.wallets import Account, Call, Fees, Signed
+from chandlery.bench.clients.watcher import Watcher
+from chandlery.bench.errors import BenchError
+from chandlery.common.documents import Unreadable, read_json
+from chandlery.common.keystore import private_keys
+
+# Nodes use these error texts for a transaction that they already have.
+DUPLICATE_ERRORS = (
+    *("already known", "alreadyknown"),
+    *("already imported", "known transaction"),
+)
+USED_NONCE = ("nonce too low", "nonce is too low", "oldnonce")
+PERMANENT_ERRORS = (
+    "insufficient funds",
+    "intrinsic gas",
+    "invalid signature",
+    "chain id",
+)
+# The maximum fee is this many times the initial gas price, because the gas price rises
+# when blocks are full.
+FEE_HEADROOM = 50
+PURSE_WEI = 5 * 10**18
+"""The money of each user on a chain that the benchmark started."""
+GAS_MARGIN = 1.3
+FINAL_TIMEOUT_S = 120.0
+# Maximum number of setup transactions, such as funding transfers, in flight at a time.
+PROVISION_BATCH = 200
+
+
+async def read_fees(nodes: Nodes) -> Fees:
+    """Return the chain id and a fee limit with headroom for rising gas prices."""
+    chain_id = int(await nodes.anywhere("eth_chainId"), 16)
+    price = int(await nodes.anywhere("eth_gasPrice"), 16)
+    newest = await nodes.anywhere("eth_getBlockByNumber", "latest", False)
+    if "baseFeePerGas" not in newest:  # the chain predates the London fork
+        return Fees(chain_id, price, None)
+    priority = int(await nodes.anywhere("eth_maxPriorityFeePerGas"), 16)
+    # Cap the priority fee at the maximum fee. Some nodes suggest a priority fee even
+    # when gas is free.
+    most = price * FEE_HEADROOM
+    return Fees(chain_id, most, min(priority, most))
+
+
+def read_funders(path: Path) -> list[Account]:
+    """Read the funded accounts from a file in any of the common formats."""
+    try:
+        return [Account(key) for key in private_keys(read_json(path), str(path))]
+    except Unreadable as error:
+        raise BenchError(str(error)) from None
+
+
+async def nonces_of(nodes: Nodes, accounts: Sequence[Account]) -> list[int]:
+    """Return the next nonce of each account."""
+    calls: list[tuple[str, tuple[Any, ...]]] = [
+        ("eth_getTransactionCount", (account.address, "pending"))
+        for account in accounts
+    ]
+    results = await nodes.batch(0, calls)
+    for result in results:
+        if isinstance(result, RpcRefusal):
+            raise result
+    return [int(result, 16) for result in results]
+
+
+def call_request(sender: Account, call: Call) -> dict[str, str]:
+    """Return a transaction as the parameter of eth_call or eth_estimateGas."""
+    request = {
+        "from": sender.address,
+        "value": hex(call.value),
+        "data": "0x" + call.data.hex(),
+    }
+    return request | {"to": "0x" + call.to.hex()} if call.to else request
+
+
+async def estimate_gas(nodes: Nodes, sender: Account, call: Call) -> int:
+    """Return the gas that a call uses now. Raises RpcRefusal if it reverts."""
+    return int(await nodes.anywhere("eth_estimateGas", call_request(sender, call)), 16)
+
+
+def says(words: str, phrases: Sequence[str]) -> bool:
+    """Return whether a node's error text contains one of the phrases."""
+    return any(phrase in words for phrase in phrases)
+
+
+async def send_transactions(
+    nodes: Nodes,
+    watcher: Watcher,
+    transactions: Sequence[Signed],
+    what: str,
+    progress: Progress,
+) -> None:
+    """Send transactions and wait until every node has them in a final block. Raises
+    BenchError if one is refused, reverts or times out. The senders must take turns in
+    `transactions`.
+    """
+    senders = len({signed.sender for signed in transactions}) or 1
+    pending = nodes.limits.pending_per_account or PROVISION_BATCH
+    size = min(PROVISION_BATCH, pending * senders)
+    for first in range(0, len(transactions), size):
+        chunk = transactions[first : first + size]
+        waiting = [watcher.expect(signed.digest) for signed in chunk]
+        calls: list[tuple[str, tuple[Any, ...]]] = [
+            ("eth_sendRawTransaction", (signed.raw,)) for signed in chunk
+        ]
+        for signed, result in zip(chunk, await nodes.batch(0, calls), strict=True):
+            # A transaction is sent twice if the node cut off its answer to the batch.
+            if isinstance(result, RpcRefusal) and not (
+                says(str(result).lower(), DUPLICATE_ERRORS)
+                or await watcher.look_up(0, signed.digest)
+            ):
+                raise BenchError(f"the chain refuses a transaction: {result}")
+        try:
+            async with asyncio.timeout(FINAL_TIMEOUT_S):
+                finals = await asyncio.gather(*waiting)
+        except TimeoutError:
+            raise BenchError(
+                f"transactions are not final after {FINAL_TIMEOUT_S:g} s; "
+                "does the chain make blocks? See: chandlery doctor. If its pool drops "
+                "transactions, declare limits.pending_per_account in the scenario"
+            ) from None
+        if not all(final.succeeded for final in finals):
+            raise BenchError(f"a transaction reverted while {what}")
+        await all_reach(nodes, max(final.block for final in finals))
+        progress(f"{first + len(chunk)} of {len(transactions)} {what}")

@@ -1,0 +1,282 @@
+"""The users' accounts, their nonces and their signed transactions.
+
+An account's transactions must be sent in nonce order. The schedule determines the
+nonces in advance, so a workload may sign before the load. If a customer leaves early
+and skips a transaction, later ones are signed again on demand. The number and CPU time
+of these signatures are recorded. With each new transaction, the wallet also sends its
+pending transactions that the chosen node has not accepted, because the node that had
+them may have crashed. A transaction that no node ever accepted is abandoned, and its
+nonce is reused.
+
+Transactions follow EIP-1559, or EIP-155 on chains before London. Keys are derived from
+a seed and must never hold real money. Signatures are deterministic (RFC 6979), so equal
+seeds give equal bytes.
+"""
+
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import accumulate, islice
+
+from chandlery.bench.workload.schedule import Session
+from chandlery.common.ethereum import rlp, secp256k1
+from chandlery.common.ethereum.keccak import keccak256
+
+DYNAMIC_FEE_TYPE = b"\x02"
+TRANSFER_GAS = 21_000
+# Maximum number of transactions to sign before the load; each takes about 1 kB of
+# memory.
+SIGNED_AHEAD_MAX = 100_000
+FINAL_KEPT_MAX = 10_000
+Items = Sequence[int | bytes | list[bytes]]  # a transaction's RLP fields
+
+
+@dataclass(frozen=True, slots=True)
+class Fees:
+    """The chain id and the fee limits, in wei, for signing transactions.
+
+    `priority_fee` is None on a chain without EIP-1559. `max_fee` is then the gas price.
+    """
+
+    chain_id: int
+    max_fee: int
+    priority_fee: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Signed:
+    """A signed transaction: its bytes and its hash, as 0x hex for JSON-RPC."""
+
+    raw: str
+    digest: str
+    nonce: int
+    sender: str = ""
+
+
+class Account:
+    """One key pair and its address."""
+
+    def __init__(self, secret: bytes) -> None:
+        self._secret = secret
+        self.address_bytes = keccak256(secp256k1.public_key(secret)[1:])[-20:]
+        self.address = "0x" + self.address_bytes.hex()
+
+    @classmethod
+    def derived(cls, seed: str, number: int) -> "Account":
+        """Derive the account with this number from a seed."""
+        return cls(keccak256(f"{seed}/{number}".encode()))
+
+    def sign(self, fees: Fees, nonce: int, call: "Call") -> Signed:
+        """Sign one transaction."""
+        what: Items = [fees.max_fee, call.gas, call.to, call.value, call.data]
+        # Legacy transaction (EIP-155): the chain id is part of the signed payload, and
+        # is also encoded in the signature's v value.
+        if fees.priority_fee is None:
+            payload = _encode([nonce, *what, fees.chain_id, 0, 0])
+            parity, r, s = self._signature(payload)
+            raw = _encode([nonce, *what, 35 + 2 * fees.chain_id + parity, r, s])
+        else:
+            fields: Items = [fees.chain_id, nonce, fees.priority_fee, *what, []]
+            payload = DYNAMIC_FEE_TYPE + _encode(fields)
+            raw = DYNAMIC_FEE_TYPE + _encode([*fields, *self._signature(payload)])
+        digest = "0x" + keccak256(raw).hex()
+        return Signed("0x" + raw.hex(), digest, nonce, self.address)
+
+    def _signature(self, payload: bytes) -> list[int]:
+        """Sign a payload and return the y parity, r and s."""
+        made = secp256k1.sign(keccak256(payload), self._secret)
+        r, s = made[:32], made[32:64]
+        return [made[64], int.from_bytes(r, "big"), int.from_bytes(s, "big")]
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """The content of a transaction: `to` is 20 bytes, `value` in wei."""
+
+    to: bytes
+    value: int
+    data: bytes
+    gas: int
+
+
+def _encode(fields: Items) -> bytes:
+    return rlp.encode_list(
+        rlp.encode_int(field) if isinstance(field, int) else rlp.encode(field)
+        for field in fields
+    )
+
+
+# Identifies a step by its session number and its index within the session.
+Key = tuple[int, int]
+MakeCall = Callable[[Session, int], Call]
+
+
+def _due_s(session: Session) -> Iterator[float]:
+    """Return the start times of a session's steps, assuming zero latency."""
+    thinking_s = (step.think_ms / 1000 for step in session.steps[1:])
+    return accumulate(thinking_s, initial=session.start_s)
+
+
+class Wallets:
+    """All customers' accounts and transactions."""
+
+    def __init__(self, accounts: Sequence[Account], fees: Fees) -> None:
+        self.accounts = list(accounts)
+        self.numbers = {account.address: n for n, account in enumerate(accounts)}
+        self._fees = fees
+        self._next_nonce = [0] * len(self.accounts)
+        self._signed: dict[Key, Signed] = {}
+        self._used: dict[Key, Signed] = {}
+        self._keys: dict[str, Key] = {}
+        self._unresolved: list[dict[int, Signed]] = [{} for _ in self.accounts]
+        self._sent: dict[str, set[int]] = {}
+        self._final: deque[str] = deque()
+        self._under_way: Counter[str] = Counter()
+        self.signed_count = 0
+        self.signed_anew = 0
+        self.signing_cpu_s = 0.0
+
+    def start_at(self, nonces: Sequence[int]) -> None:
+        """Set each account's next nonce, as read from the chain."""
+        self._next_nonce = list(nonces)
+
+    def sign_next(self, customer: int, call: Call) -> Signed:
+        """Sign a transaction that is not in the load's schedule, using the customer's
+        next nonce.
+        """
+        signed = self._sign(customer, self._next_nonce[customer], call)
+        self._next_nonce[customer] += 1
+        return signed
+
+    def sign_plan(
+        self, plan: Sequence[Session], writes: Sequence[str], make_call: MakeCall
+    ) -> None:
+        """Sign the first SIGNED_AHEAD_MAX scheduled transactions in advance.
+
+        Each transaction gets the nonce that it will need if every operation succeeds
+        immediately. Nonces are assigned by the scheduled time of each step, not by
+        session, because a customer's sessions can overlap.
+        """
+        planned = (
+            (due_s, session, position)
+            for session in plan
+            for position, due_s in enumerate(_due_s(session))
+            if session.steps[position].operation in writes
+        )
+        first = sorted(islice(planned, SIGNED_AHEAD_MAX), key=lambda one: one[0])
+        nonces = list(self._next_nonce)
+        for _, session, position in first:
+            self._signed[session.number, position] = self._sign(
+                session.customer, nonces[session.customer], make_call(session, position)
+            )
+            nonces[session.customer] += 1
+
+    def transaction(
+        self, session: Session, position: int, make_call: MakeCall
+    ) -> Signed:
+        """Return the signed transaction for a session's step. Retries of the step get
+        the same transaction.
+        """
+        key = (session.number, position)
+        if key in self._used:
+            return self._used[key]
+        customer = session.customer
+        self._give_up_unsent(customer)
+        nonce = self._next_nonce[customer]
+        signed = self._signed.get(key)
+        if signed is None or signed.nonce != nonce:
+            self.signed_anew += signed is not None
+            signed = self._sign(customer, nonce, make_call(session, position))
+        self._next_nonce[customer] += 1
+        self._used[key] = signed
+        self._keys[signed.digest] = key
+        self._unresolved[customer][nonce] = signed
+        return signed
+
+    @contextmanager
+    def attempt(self, signed: Signed) -> Iterator[None]:
+        """Reserve a transaction's nonce while the transaction is being sent.
+
+        A customer can have several concurrent sessions. Without the reservation,
+        another session could reuse the nonce.
+        """
+        self._under_way[signed.digest] += 1
+        try:
+            yield
+        finally:
+            self._under_way[signed.digest] -= 1
+            if not self._under_way[signed.digest]:
+                del self._under_way[signed.digest]
+
+    def sent(self, signed: Signed, node: int | None = None) -> None:
+        """Record that `node` accepted a transaction. Pass None if the transaction was
+        sent but it is unknown whether any node accepted it.
+        """
+        accepted = self._sent.setdefault(signed.digest, set())
+        if node is not None:
+            accepted.add(node)
+
+    def resolved(self, customer: int, signed: Signed) -> str | None:
+        """Record that a transaction is final or never will be.
+
+        Only the last FINAL_KEPT_MAX such transactions are remembered. If this call
+        evicts the oldest one, its hash is returned.
+        """
+        if self._unresolved[customer].pop(signed.nonce, None) is not None:
+            self._final.append(signed.digest)
+        if len(self._final) <= FINAL_KEPT_MAX:
+            return None
+        oldest = self._final.popleft()
+        self._sent.pop(oldest, None)
+        if (key := self._keys.pop(oldest, None)) is not None:
+            self._used.pop(key, None)
+            self._signed.pop(key, None)
+        return oldest
+
+    def rebroadcast(
+        self, customer: int, before_nonce: int, node: int | None = None
+    ) -> list[Signed]:
+        """Return the customer's pending transactions below `before_nonce`, in nonce
+        order. If `node` is given, leave out those that the node has already accepted.
+        """
+        waiting = self._unresolved[customer]
+        earlier = [waiting[nonce] for nonce in sorted(waiting) if nonce < before_nonce]
+        return [one for one in earlier if node not in self._sent.get(one.digest, ())]
+
+    def is_waited_for(self, session: Session, position: int) -> bool:
+        """Return whether this step of the session sent a transaction without a receipt
+        so far, although the same customer has since signed a later one.
+
+        The earlier transaction may never have reached a node. The client therefore
+        resends it with the later one, so that no nonce is missing.
+        """
+        signed = self._used.get((session.number, position))
+        waiting = self._unresolved[session.customer]
+        return (
+            signed is not None
+            and signed.nonce in waiting
+            and any(nonce > signed.nonce for nonce in waiting)
+        )
+
+    def _give_up_unsent(self, customer: int) -> None:
+        """Discard a customer's newest transactions if they certainly reached no node,
+        so that their nonces can be reused.
+        """
+        waiting = self._unresolved[customer]
+        while last := waiting.get(self._next_nonce[customer] - 1):
+            if last.digest in self._sent or last.digest in self._under_way:
+                return
+            del waiting[last.nonce]
+            # Forget the transaction, so that a retry of its step is signed with a new
+            # nonce.
+            self._used.pop(self._keys.pop(last.digest), None)
+            self._next_nonce[customer] = last.nonce
+
+    def _sign(self, customer: int, nonce: int, call: Call) -> Signed:
+        began_ns = time.thread_time_ns()
+        signed = self.accounts[customer].sign(self._fees, nonce, call)
+        self.signing_cpu_s += (time.thread_time_ns() - began_ns) / 1e9
+        self.signed_count += 1
+        return signed

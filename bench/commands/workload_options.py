@@ -1,0 +1,140 @@
+"""Handles `--workload` and `--service`, for a new run and for a stored one.
+
+A run stores its workload's path and the digests of its files, but no code. Only
+`--resume` and `reproduce` execute the file again. They name it first, and refuse it if
+it has changed.
+"""
+
+import hashlib
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from chandlery.bench.clients.interface import Progress
+from chandlery.bench.errors import BenchError
+from chandlery.bench.harness.loading import WorkloadFile, changed_files, load_workload
+from chandlery.bench.targets.spec import TargetSpec, application_errors, parse_target
+from chandlery.bench.workload.profile import Application, WorkloadProfile
+
+SERVICE_DIGEST = "service_sha256"
+"""The manifest's key for the digest of `--service`, which may contain a secret."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkloadOptions:
+    """The values of `--workload` and `--service`."""
+
+    path: Path | None = None
+    service: str = ""
+
+    @property
+    def service_digest(self) -> str | None:
+        """The SHA-256 of `--service`, or None without that option."""
+        return (
+            hashlib.sha256(self.service.encode()).hexdigest() if self.service else None
+        )
+
+
+NO_OPTIONS = WorkloadOptions()
+
+
+@dataclass(frozen=True, slots=True)
+class ChosenWorkload:
+    """A user's workload, with what the targets need to run its application."""
+
+    file: WorkloadFile
+    application: Application
+    service_digest: str | None = None
+
+    def supports(self, spec: TargetSpec) -> bool:
+        """Return whether the file has a class for the target's backend."""
+        classes = {"chain": self.file.chain, "central": self.file.service}
+        return not spec.world or classes[spec.world] is not None
+
+    def usual_targets(self, texts: Sequence[str]) -> tuple[str, ...]:
+        """Return those of a scenario's targets that can run the workload. If none can,
+        return all, so that their errors are reported.
+        """
+        usable = [text for text in texts if not self._errors_of(parse_target(text))]
+        return tuple(usable or texts)
+
+    def _errors_of(self, spec: TargetSpec) -> list[str]:
+        if not self.supports(spec):
+            needed = "ChainWorkload" if spec.world == "chain" else "ServiceWorkload"
+            name = self.file.source.path.name
+            return [f"the target {spec.name} needs a {needed}, and {name} has none"]
+        return application_errors([replace(spec, application=self.application)])
+
+    def errors(self, specs: Sequence[TargetSpec]) -> list[str]:
+        """Return a message for each target that cannot run the workload."""
+        return [error for spec in specs for error in self._errors_of(spec)]
+
+
+def with_workload(
+    specs: Sequence[TargetSpec], workload: ChosenWorkload | None
+) -> list[TargetSpec]:
+    """Return the targets with the workload's application. Raises BenchError if one of
+    them cannot run the workload, or needs one and there is none.
+    """
+    errors = workload.errors(specs) if workload else application_errors(specs)
+    if errors:
+        raise BenchError("; ".join(errors))
+    if workload is None:
+        return list(specs)
+    return [replace(spec, application=workload.application) for spec in specs]
+
+
+def new_workload(options: WorkloadOptions) -> ChosenWorkload | None:
+    """Execute the file that `--workload` names. Return None for the built-in shop."""
+    if options.path is None:
+        if options.service:
+            raise BenchError("--service needs --workload")
+        return None
+    file = load_workload(options.path)
+    application = Application(file.source.path.parent)
+    if file.service is not None:
+        try:
+            command = tuple(shlex.split(options.service or file.service.command))
+        except ValueError as error:
+            raise BenchError(f"the service's command is incomplete: {error}") from None
+        health_path = file.service.health_path
+        application = replace(application, command=command, health_path=health_path)
+    elif options.service:
+        raise BenchError(f"--service: {options.path} defines no ServiceWorkload")
+    return ChosenWorkload(file, application, options.service_digest)
+
+
+def stored_workload(
+    profile: WorkloadProfile,
+    manifest: Mapping[str, Any],
+    run: Path,
+    options: WorkloadOptions,
+    say: Progress,
+) -> ChosenWorkload | None:
+    """Execute the workload of the stored run in the folder `run`, if it is unchanged.
+    `options` may say where the file is now.
+    """
+    if profile.is_builtin:
+        if options != NO_OPTIONS:
+            raise BenchError(
+                f"{run} measured the {profile.name}: leave out --workload and --service"
+            )
+        return None
+    path = options.path or Path(profile.file)
+    is_supplied = not path.is_absolute() or path.resolve().is_relative_to(run.resolve())
+    if options.path is None and (is_supplied or not path.is_file()):
+        raise BenchError(
+            f"{run} used the workload {path}, which is missing or came with the run; "
+            "name the file to execute with --workload"
+        )
+    if changed := changed_files(profile, path):
+        raise BenchError(
+            f"{', '.join(map(str, changed))} changed after {run} was begun, so it is "
+            "not executed: restore it, or begin a new run"
+        )
+    if manifest.get(SERVICE_DIGEST) != options.service_digest:
+        raise BenchError(f"{run} was begun with another --service; repeat that option")
+    say(f"executing the workload {path}, which is unchanged")
+    return new_workload(replace(options, path=path))

@@ -1,0 +1,1 @@
+"""Runs a workload's code: its base classes, its users, and the loading of its file."""

@@ -1,0 +1,351 @@
+"""Connects a workload's methods to the load generator, for either backend.
+
+`WorkloadAdapter` implements `clients.interface.Adapter`. One attempt at an operation is
+one call of the workload's method, whose requests decide the outcome. A workload with
+special needs, such as the shop, overrides `setup`, `join`, `provision` and `audit`.
+"""
+
+import asyncio
+import hashlib
+import pickle
+import secrets
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from random import Random
+from typing import Any
+
+from chandlery.bench.clients.interface import (
+    SERVED,
+    WHOLE_LOAD,
+    Answer,
+    Operation,
+    Progress,
+    RequestError,
+    Setup,
+    Shard,
+)
+from chandlery.bench.errors import BenchError
+from chandlery.bench.harness.definition import (
+    Function,
+    Workload,
+    defines,
+    operations_of,
+)
+from chandlery.bench.harness.mistakes import UserCode, WorkloadError
+from chandlery.bench.results.samples import Audit, Outcome
+from chandlery.bench.workload.profile import WRITE
+from chandlery.bench.workload.schedule import Session, Step, customer_of
+
+KEY_DIGITS = 64
+PREFIX_DIGITS = 16
+"""The leading hex digits of a key that are random for each setup. The other digits come
+from the seed, and alone would repeat on a target that outlives a trial.
+"""
+SETUP_TIMEOUT_S = 120.0
+SETUP_USERS_AT_ONCE = 50
+READ_BACK_ATTEMPTS = 10
+READ_BACK_PAUSE_S = 0.5
+ERROR_TEXT_MAX = 240
+NO_CODE = UserCode()
+
+
+class User:
+    """A simulated user during one attempt at an operation."""
+
+    def __init__(self, adapter: Any, operation: Operation, is_write: bool) -> None:
+        self._adapter = adapter
+        self._is_write = is_write
+        self.operation = operation
+        """The scheduled step, for workloads whose sessions have several steps."""
+        self.requests = 0
+        """The number of requests in this attempt so far."""
+        self.writes = 0
+        """The number of those requests that the target acknowledged as writes."""
+        self.final_ns: int | None = None
+        """When the last response arrived, if that was before the request returned."""
+
+    @property
+    def number(self) -> int:
+        """The user's index in the workload's `users`."""
+        shard: Shard = self._adapter.shard
+        return customer_of(self.operation.session.customer, shard.index, shard.count)
+
+    @property
+    def id(self) -> str:
+        """A name that is unique to this user and to this setup."""
+        found: str = self._adapter.user_ids[self.number]
+        return found
+
+    @property
+    def key(self) -> str:
+        """The operation's idempotency key: 32 bytes as `0x` hex. Retries keep it."""
+        return "0x" + self.operation.key
+
+    @property
+    def state(self) -> dict[str, Any]:
+        """The workload's own data about this user, which outlives the operation."""
+        states: dict[int, dict[str, Any]] = self._adapter.user_states
+        return states.setdefault(self.number, {})
+
+    @cached_property
+    def random(self) -> Random:
+        """A random generator that gives the same values on retries and on every
+        target.
+        """
+        return Random(self.operation.step.reference)
+
+
+class WorkloadAdapter(ABC):
+    """The client of one target for one workload."""
+
+    reads: str
+    user_type: type[User]
+
+    def __init__(self, workload: Workload[Any, Any], code: UserCode = NO_CODE) -> None:
+        self.workload = workload
+        self.code = code
+        self.operations = operations_of(type(workload))
+        self.shard = WHOLE_LOAD
+        self.user_ids: Sequence[str] = ()
+        self.user_states: dict[int, dict[str, Any]] = {}
+        self.keys: list[str] = []
+        """The keys that the next read-back is about, as `0x` hex."""
+        self._key_prefix = ""
+        self._unscheduled = 0
+        self._accounts: dict[str, int] = {}
+
+    @abstractmethod
+    async def open(self) -> None:
+        """Connect to the target."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Close all connections."""
+
+    @abstractmethod
+    def target(self) -> Any:
+        """Return the argument of the workload's `setup` and `read_back`."""
+
+    @abstractmethod
+    async def create_users(self, count: int, progress: Progress) -> list[str]:
+        """Return the ids of `count` new users."""
+
+    async def settle(self) -> None:  # noqa: B027
+        """Wait until all of the target's servers have the writes so far."""
+
+    # Before the load
+
+    async def setup(
+        self, users: int, progress: Progress, earlier: Setup | None = None
+    ) -> Setup:
+        """Run the workload's setup, and then each operation and the read-back once.
+        Raises WorkloadError if any of them fails.
+        """
+        if earlier is not None:
+            await self.join(earlier, WHOLE_LOAD)
+            return earlier
+        workload = self.workload
+        self.user_ids = await self.create_users(users, progress)
+        workload.users = list(self.user_ids)
+        progress("running the workload's setup")
+        with self.code.located(workload.setup):
+            await workload.setup(self.target())
+        if defines(type(workload), "setup_user"):
+            await self._setup_users(progress)
+            await self.settle()
+        await self._check_operations(progress)
+        self._key_prefix = secrets.token_hex(PREFIX_DIGITS // 2)
+        return Setup(state=self._pickled())
+
+    async def _setup_users(self, progress: Progress) -> None:
+        function, count = type(self.workload).setup_user, len(self.user_ids)
+        # The first user goes alone, so that a mistake is made only once.
+        await self.run_once(function, 0, is_write=True)
+        for first in range(1, count, SETUP_USERS_AT_ONCE):
+            progress(f"setting up user {first} of {count}")
+            numbers = range(first, min(first + SETUP_USERS_AT_ONCE, count))
+            calls = [self.run_once(function, n, is_write=True) for n in numbers]
+            for result in await asyncio.gather(*calls, return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result
+
+    async def _check_operations(self, progress: Progress) -> None:
+        written: dict[str, str] = {}
+        for name, definition in self.operations.items():
+            progress(f"trying the operation {name}")
+            function = definition.function
+            with self.code.refusing_blocking_calls():
+                user = await self.run_once(function, 0, definition.kind == WRITE, name)
+            if not user.requests:
+                raise WorkloadError(
+                    f"{self.code.place_of(function)}: {name} sent no request through "
+                    "`user`; is an `await` missing?"
+                )
+            await self.settle()
+            if definition.is_audited:
+                written[user.operation.key] = name
+        if defines(type(self.workload), "read_back"):
+            progress("trying the read-back")
+            await self._check_read_back(written)
+
+    async def run_once(
+        self, function: Function, number: int, is_write: bool, name: str = ""
+    ) -> User:
+        """Call one of the workload's methods outside the load, without retries."""
+        self._unscheduled += 1
+        seed = hashlib.sha256(f"setup/{number}/{name}".encode()).hexdigest()
+        step = Step(name, 0.0, 0, 1, seed)
+        session = Session(-self._unscheduled, 0.0, number, "setup", (step,))
+        key = secrets.token_hex(KEY_DIGITS // 2)
+        operation = Operation(session, 0, step, None, attempt=1, key=key)
+        user = self.user_type(self, operation, is_write)
+        with self.code.located(function):
+            async with asyncio.timeout(SETUP_TIMEOUT_S):
+                await function(self.workload, user)
+        return user
+
+    async def _check_read_back(self, written: Mapping[str, str]) -> None:
+        """Raise WorkloadError unless the read-back finds the given writes. Otherwise
+        the audit would blame the target for a mistake in the workload.
+        """
+        self.keys = ["0x" + key for key in written]
+        for _ in range(READ_BACK_ATTEMPTS):
+            found = await self._read_keys()
+            if not (missing := written.keys() - found):
+                return
+            await asyncio.sleep(READ_BACK_PAUSE_S)
+        key = min(missing)
+        example = f", such as {found[-1][:KEY_DIGITS]!r}" if found else ""
+        raise WorkloadError(
+            f"{self.code.place_of(self.workload.read_back)}: read_back did not return "
+            f"the key 0x{key} of an acknowledged {written[key]}; it returned "
+            f"{len(found)} key(s){example}. Either the target lost the write, or "
+            f"{written[key]} does not store `user.key`; such a write needs "
+            "@write(audit=False)"
+        )
+
+    def shared_state(self) -> dict[str, Any]:
+        """Return the adapter's attributes that `join` sets in other load generators."""
+        names = "user_ids", "user_states", "_key_prefix"
+        return {name: getattr(self, name) for name in names}
+
+    def _pickled(self) -> bytes:
+        stored = {f"self.{name}": value for name, value in vars(self.workload).items()}
+        for name, value in {**stored, "user.state": self.user_states}.items():
+            try:
+                pickle.dumps(value)
+            except Exception as error:  # `pickle` raises errors of many types.
+                raise WorkloadError(
+                    f"{self.code.place_of(self.workload.setup)}: {name} cannot be "
+                    f"copied to the load generators ({error}); store only plain data "
+                    "and contracts"
+                ) from None
+        return pickle.dumps((vars(self.workload), self.shared_state()))
+
+    async def join(self, setup: Setup, shard: Shard) -> None:
+        """Take over the result of another adapter's `setup`."""
+        self.shard = shard
+        with self.code.located(self.workload.setup):
+            stored, shared = pickle.loads(setup.state)
+        vars(self.workload).update(stored)
+        vars(self).update(shared)
+
+    async def announce(self, plan: Sequence[Session], progress: Progress) -> None:
+        """Note the keys of the planned writes, which the audit is about."""
+        if self._key_prefix:
+            self.keys = [
+                "0x" + self._key_of(step)
+                for session in plan
+                for step in session.steps
+                if self.operations[step.operation].is_audited
+            ]
+
+    async def provision(
+        self, plan: Sequence[Session], customers: int, progress: Progress
+    ) -> dict[str, float]:
+        """Return the number of users; `setup` has already created them."""
+        return {"accounts": float(customers)}
+
+    def accounts(self) -> dict[str, int]:
+        """Map the accounts that `provision` created to their customer numbers."""
+        return dict(self._accounts)
+
+    def adopt(self, accounts: dict[str, int]) -> None:
+        """Use the accounts that other adapters created, so that `audit` knows them."""
+        self._accounts = dict(accounts)
+
+    # The load
+
+    def _key_of(self, step: Step) -> str:
+        return self._key_prefix + step.reference[len(self._key_prefix) :]
+
+    async def perform(self, operation: Operation) -> Answer:
+        """Make one attempt at an operation."""
+        definition = self.operations[operation.step.operation]
+        operation.key = self._key_of(operation.step)
+        user = self.user_type(self, operation, definition.kind == WRITE)
+        try:
+            result = await definition.function(self.workload, user)
+        except RequestError as error:
+            answer = error.answer
+        except Exception as error:
+            if not self.code.files:
+                raise
+            text = self.code.describe(error, definition.function)
+            answer = Answer(Outcome.FAILED, error=text[-ERROR_TEXT_MAX:])
+        else:
+            if isinstance(result, Answer):
+                return result
+            if user.final_ns is None:
+                return SERVED
+            return Answer(Outcome.OK, final_ns=user.final_ns)
+        if user.writes:  # An earlier request of this attempt had an effect.
+            return replace(answer, outcome=Outcome.UNKNOWN)
+        return answer
+
+    # After the load
+
+    async def audit(self) -> Audit:
+        """Read back the keys of this trial's writes."""
+        return Audit.of_keys(await self.stored_keys())
+
+    async def stored_keys(self) -> list[str]:
+        """Return the read-back's keys, without those that this trial did not plan."""
+        planned = {key[2:] for key in self.keys}
+        try:
+            return [key for key in await self._read_keys() if key in planned]
+        except WorkloadError as error:
+            # The read-back worked before the load, so the target is the likely cause.
+            raise BenchError(str(error)) from None
+
+    async def _read_keys(self) -> list[str]:
+        with self.code.located(self.workload.read_back):
+            return _normalized(await self.workload.read_back(self.target()))
+
+    def observations(self) -> list[dict[str, Any]]:
+        """Return extra data collected during the load."""
+        return []
+
+
+def _normalized(keys: object) -> list[str]:
+    """Return a read-back's keys as lower-case hex without `0x`."""
+    if isinstance(keys, set | frozenset | Mapping | str | bytes) or not isinstance(
+        keys, Iterable
+    ):
+        raise BenchError(
+            "return a list of keys, in which a write that was applied twice appears "
+            f"twice; this is a {type(keys).__name__}"
+        )
+    return [_hex_of(key) for key in keys]
+
+
+def _hex_of(key: object) -> str:
+    if isinstance(key, str):
+        return key.lower().removeprefix("0x")
+    if isinstance(key, bytes | bytearray | memoryview):
+        return key.hex().removeprefix("0x")
+    if isinstance(key, int):
+        return f"{key:0{KEY_DIGITS}x}"
+    raise BenchError(f"a key is a str, bytes or int, not a {type(key).__name__}")

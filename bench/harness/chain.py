@@ -1,0 +1,455 @@
+"""Workloads for a chain.
+
+The account `owner` deploys contracts. Every user has an account of its own, which is
+funded for its planned writes. The gas limit of each contract function is estimated
+once, before the load if possible. Transactions are encoded and signed during the load,
+so their latency includes that work.
+"""
+
+import asyncio
+import secrets
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from chandlery.bench.clients.chain import ChainClient, View
+from chandlery.bench.clients.interface import (
+    Answer,
+    Progress,
+    RequestError,
+    Setup,
+)
+from chandlery.bench.clients.nodes import RpcRefusal, all_reach, newest_height
+from chandlery.bench.clients.state import agreeing, read_block_hashes, read_logs
+from chandlery.bench.clients.transactions import (
+    PURSE_WEI,
+    estimate_gas,
+    nonces_of,
+    read_fees,
+    send_transactions,
+)
+from chandlery.bench.clients.wallets import Account, Call, Fees, MakeCall, Wallets
+from chandlery.bench.clients.watcher import FinalTransaction
+from chandlery.bench.errors import BenchError
+from chandlery.bench.harness.adapter import NO_CODE, User, WorkloadAdapter
+from chandlery.bench.harness.definition import Workload
+from chandlery.bench.harness.mistakes import UserCode
+from chandlery.bench.results.samples import Audit, Outcome
+from chandlery.bench.workload.contracts import (
+    Contract,
+    ContractCall,
+    decode_event,
+    event_topic,
+    find_artifact,
+    read_abi,
+    revert_reason,
+)
+from chandlery.bench.workload.schedule import Session
+from chandlery.common.ethereum import rlp
+from chandlery.common.ethereum.keccak import keccak256
+
+GAS_FACTOR, GAS_RESERVE = 1.5, 60_000
+"""A gas limit is this multiple of the estimate, plus the reserve. Later calls can cost
+more than the estimated one, such as when they write a storage slot for the first time.
+"""
+SLOTS_PER_SESSION = 1 << 20  # more than any session has steps
+ERROR_TEXT_MAX = 120
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """A successful transaction in a final block, with its logs as JSON-RPC has them."""
+
+    block: int
+    logs: Sequence[dict[str, Any]]
+
+    def events(self, contract: Contract, name: str) -> list[dict[str, Any]]:
+        """Return the fields of each event `name` that the contract emitted."""
+        topic, address = event_topic(contract, name), contract.address.lower()
+        return [
+            decode_event(contract, name, log)
+            for log in self.logs
+            if log["topics"][:1] == [topic] and log["address"].lower() == address
+        ]
+
+
+class Chain:
+    """The chain, as `setup` and `read_back` see it. Its requests are not measured.
+
+    `owner` is the address that deploys contracts and sends this object's transactions.
+    """
+
+    def __init__(self, adapter: "ChainWorkloadAdapter", owner: Account) -> None:
+        self._adapter = adapter
+        self._client = adapter.client
+        self._owner = owner
+        self._turn = asyncio.Lock()
+        self.owner = owner.address
+
+    @property
+    def keys(self) -> Sequence[str]:
+        """The keys of all planned writes, for a read-back that looks each one up."""
+        return self._adapter.keys
+
+    async def deploy(self, name: str, *arguments: Any, value: int = 0) -> Contract:
+        """Deploy a contract by its name or path, as the pytest plugin names it."""
+        artifact = await asyncio.to_thread(find_artifact, name, self._folder)
+        call = Call(b"", value, artifact.deployment(*arguments), 0)
+        nonce, _ = await self._send(call, f"deploying {artifact.name}", artifact.abi)
+        creation = [rlp.encode(self._owner.address_bytes), rlp.encode_int(nonce)]
+        address = keccak256(rlp.encode_list(creation))[-20:]
+        return Contract("0x" + address.hex(), artifact.abi, artifact.name)
+
+    def contract(self, address: str, abi: Sequence[Any] | str | Path) -> Contract:
+        """Return a contract that is already deployed. `abi` is a list, a JSON file or a
+        contract's name.
+        """
+        return Contract(address, read_abi(abi, self._folder))
+
+    async def transact(
+        self, call: ContractCall, *, value: int = 0, gas: int | None = None
+    ) -> Receipt:
+        """Send a transaction from `owner`, and wait until it is final."""
+        _check_is_call(call)
+        plain = Call(call.to, value, call.data, gas or 0)
+        _, final = await self._send(plain, call.name, call.abi)
+        return Receipt(final.block, final.logs)
+
+    async def call(self, call: ContractCall) -> Any:
+        """Return the result of a read-only contract function."""
+        method, params = _view(self.owner, call)
+        try:
+            result = await self._adapter.trusted.anywhere(method, *params)
+        except RpcRefusal as refusal:
+            raise _error_of(refusal, call.name, call.abi) from None
+        return _decoded(call, result)
+
+    async def events(self, contract: Contract, name: str) -> list[dict[str, Any]]:
+        """Return the fields of each event `name` that the contract has emitted since
+        the setup began, oldest first.
+        """
+        wanted = {"address": contract.address, "topics": [event_topic(contract, name)]}
+        nodes = self._adapter.trusted
+        height = int(await nodes.anywhere("eth_blockNumber"), 16)
+        logs = await read_logs(nodes, wanted, self._adapter.first_block, height)
+        return [decode_event(contract, name, log) for log in logs]
+
+    @property
+    def _folder(self) -> Path:
+        return self._adapter.code.files[0].parent
+
+    async def _send(
+        self, call: Call, name: str, abi: Sequence[Any]
+    ) -> tuple[int, FinalTransaction]:
+        """Send one of the owner's transactions. Return its nonce and its receipt."""
+        nodes, watcher = self._client.every, self._client.watcher
+        async with self._turn:
+            if not call.gas:
+                try:
+                    used = await estimate_gas(nodes, self._owner, call)
+                except RpcRefusal as refusal:
+                    raise _error_of(refusal, name, abi) from None
+                # Nothing runs between the estimate and this transaction.
+                call = replace(call, gas=used + used // 10)
+            [nonce] = await nonces_of(nodes, [self._owner])
+            signed = self._owner.sign(self._adapter.fees, nonce, call)
+            final = watcher.expect(signed.digest)
+            await send_transactions(nodes, watcher, [signed], name, lambda text: None)
+            return nonce, await final
+
+
+class ChainUser(User):
+    """A simulated user of the chain, with a funded account."""
+
+    _adapter: "ChainWorkloadAdapter"
+    _transactions = 0
+
+    @property
+    def id(self) -> str:
+        """The address of the user's account."""
+        wallets = self._adapter.client.wallets
+        return wallets.accounts[self.operation.session.customer].address
+
+    async def transact(
+        self, call: ContractCall, *, value: int = 0, gas: int | None = None
+    ) -> Receipt:
+        """Send a transaction with `value` wei, and wait until it is final. Raises
+        RequestError if it is refused or reverts. A retry sends the same signed bytes.
+        """
+        _check_is_call(call)
+        plain = await self._adapter.priced(self, call, value, gas)
+        try:
+            final = await self.send(lambda session, slot: plain)
+        except RequestError as error:
+            raise RequestError(error.answer, f"{call.name}: {error}") from None
+        return Receipt(final.block, final.logs)
+
+    async def call(self, call: ContractCall) -> Any:
+        """Return the result of a read-only contract function, from a node that has this
+        user's writes. Raises RequestError if the function reverts.
+        """
+        view = _view(self.id, call)
+        self.requests, self.final_ns = self.requests + 1, None
+        [result] = await self._adapter.client.read(self.operation, [view])
+        if isinstance(result, RpcRefusal):
+            raise _error_of(result, call.name, call.abi)
+        return _decoded(call, result)
+
+    async def send(self, make_call: MakeCall) -> FinalTransaction:
+        """Send a transaction that may have been signed before the load."""
+        if not self._is_write:
+            raise BenchError("a @read cannot send a transaction; mark it with @write")
+        self.requests += 1
+        slot = self.operation.position + self._transactions * SLOTS_PER_SESSION
+        self._transactions += 1
+        final = await self._adapter.client.transact(self.operation, slot, make_call)
+        self.final_ns = final.final_ns
+        if not final.succeeded:
+            reverted = Answer(Outcome.FAILED, error="reverted", final_ns=final.final_ns)
+            raise RequestError(reverted)
+        self.writes += 1
+        return final
+
+    async def batch(self, calls: Sequence[View], is_own: bool = True) -> list[Any]:
+        """Send JSON-RPC reads in one request, and return their raw results. Without
+        `is_own`, the node need not have this user's writes yet.
+        """
+        self.requests, self.final_ns = self.requests + 1, None
+        results = await self._adapter.client.read(self.operation, calls, is_own)
+        for result in results:
+            if isinstance(result, RpcRefusal):
+                error = str(result)[:ERROR_TEXT_MAX]
+                raise RequestError(Answer(Outcome.FAILED, retryable=True, error=error))
+        return results
+
+
+def _check_is_call(call: object) -> None:
+    if not isinstance(call, ContractCall):
+        raise TypeError(
+            "pass a contract function with its arguments, such as token.balanceOf(id)"
+        )
+
+
+def _view(sender: str, call: ContractCall) -> View:
+    _check_is_call(call)
+    request = {
+        "from": sender,
+        "to": "0x" + call.to.hex(),
+        "data": "0x" + call.data.hex(),
+    }
+    return "eth_call", (request, "latest")
+
+
+def _decoded(call: ContractCall, result: Any) -> Any:
+    return call.decode(bytes.fromhex(str(result).removeprefix("0x")))
+
+
+def _error_of(refusal: RpcRefusal, name: str, abi: Sequence[Any]) -> RequestError:
+    """Return the error for a refused call or estimate. Only a revert is permanent."""
+    data = refusal.data.get("data") if isinstance(refusal.data, dict) else refusal.data
+    text, is_revert = str(refusal), "revert" in str(refusal).lower()
+    if is_revert and isinstance(data, str) and data.startswith("0x"):
+        reason = revert_reason(bytes.fromhex(data[2:]), abi)
+        text = f"reverted: {reason}" if reason else "reverted"
+    answer = Answer(Outcome.FAILED, not is_revert, error=text[:ERROR_TEXT_MAX])
+    return RequestError(answer, f"{name}: {text}")
+
+
+class ChainWorkload(Workload[Chain, ChainUser]):
+    """An application's operations on a chain."""
+
+    wei_per_write = 0
+    """Extra money for each write. Users get what the trial run of a write needed, so
+    set this if some writes send a larger `value` than others.
+    """
+
+
+class ChainWorkloadAdapter(WorkloadAdapter):
+    """Runs a `ChainWorkload` against one chain.
+
+    `seed` determines the users' accounts on a chain that belongs to somebody else.
+    There, users get only the money that they need.
+    """
+
+    user_type = ChainUser
+    workload: ChainWorkload
+
+    def __init__(
+        self,
+        workload: ChainWorkload,
+        client: ChainClient,
+        owner: Account | None = None,
+        seed: str | None = None,
+        code: UserCode = NO_CODE,
+    ) -> None:
+        super().__init__(workload, code)
+        self.client = client
+        self.reads = client.reads
+        self.seed = seed
+        self.fees = Fees(0, 0, None)
+        self.first_block = 0
+        self.trusted = client.every
+        """The nodes that the setup and the read-back ask."""
+        self._owner = owner
+        self._least_wei = PURSE_WEI if seed is None else 0
+        self._gas_limits: dict[bytes, int] = {}
+        self._needs: Counter[tuple[str, int]] = Counter()
+        """The wei that each operation of each user has needed during the setup."""
+        self._funding = asyncio.Lock()
+        self._progress: Progress = lambda text: None
+
+    async def open(self) -> None:
+        """Connect to the nodes and start watching for new blocks."""
+        await self.client.open()
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self.client.close()
+
+    def target(self) -> Chain:
+        """Return the argument of the workload's `setup` and `read_back`."""
+        assert self._owner is not None, "the adapter of a user's workload has an owner"
+        return Chain(self, self._owner)
+
+    # Before the load
+
+    async def setup(
+        self, users: int, progress: Progress, earlier: Setup | None = None
+    ) -> Setup:
+        """Run the setup. It is never reused, because users' funds do not outlive a
+        trial.
+        """
+        self._progress = progress
+        return await super().setup(users, progress)
+
+    async def create_users(self, count: int, progress: Progress) -> list[str]:
+        """Derive the users' accounts, and return their addresses."""
+        self.seed = self.seed or secrets.token_hex(32)
+        self.first_block = await self.settled_height() + 1
+        self.fees = await read_fees(self.client.every)
+        wallets = await self.open_wallets(self.seed, count)
+        await self._provide(dict.fromkeys(wallets.accounts, self._least_wei))
+        return [account.address for account in wallets.accounts]
+
+    async def settled_height(self) -> int:
+        """Wait until every node has the newest block, and return its height."""
+        height = await newest_height(self.client.every)
+        await all_reach(self.client.every, height)
+        return height
+
+    async def open_wallets(self, seed: str, customers: int) -> Wallets:
+        """Give the client the accounts of this shard, with their current nonces."""
+        numbers = range(
+            self.shard.index, customers * self.shard.count, self.shard.count
+        )
+        accounts = [Account.derived(seed, number) for number in numbers]
+        wallets = self.client.wallets = Wallets(accounts, self.fees)
+        wallets.start_at(await nonces_of(self.client.every, accounts))
+        return wallets
+
+    async def _provide(self, needs: dict[Account, int]) -> None:
+        async with self._funding:
+            await self.client.funds.provide(needs, self.fees, self._progress)
+
+    async def priced(
+        self, user: ChainUser, call: ContractCall, value: int, gas: int | None
+    ) -> Call:
+        """Return a user's call with its gas limit. During the setup, also make sure
+        that the user can pay for it.
+        """
+        if not isinstance(value, int) or value < 0:
+            raise ValueError(f"value is a whole number of wei, not {value!r}")
+        function, plain = call.to + call.data[:4], Call(call.to, value, call.data, 0)
+        is_setup = user.operation.session.number < 0
+        if is_setup and value:
+            await self._fund_setup(user, value)  # The estimate needs the value.
+        if not gas and (is_setup or function not in self._gas_limits):
+            limit = await self._estimate(user, call, plain, is_setup)
+            self._gas_limits[function] = max(limit, self._gas_limits.get(function, 0))
+        plain = Call(call.to, value, call.data, gas or self._gas_limits[function])
+        if is_setup:
+            await self._fund_setup(user, plain.gas * self.fees.max_fee)
+        return plain
+
+    async def _estimate(
+        self, user: ChainUser, call: ContractCall, plain: Call, is_setup: bool
+    ) -> int:
+        account = self.client.wallets.accounts[user.operation.session.customer]
+        if is_setup and user.writes:
+            await self.settled_height()  # The call may depend on the previous one.
+        try:
+            used = await estimate_gas(self.client.every, account, plain)
+        except RpcRefusal as refusal:
+            raise _error_of(refusal, call.name, call.abi) from None
+        return int(GAS_FACTOR * used) + GAS_RESERVE
+
+    async def _fund_setup(self, user: ChainUser, wei: int) -> None:
+        """Add to what a user needs during the setup, and provide it."""
+        name, number = user.operation.step.operation, user.number
+        self._needs[name, number] += wei
+        need, accounts = self._needs[name, number], self.client.wallets.accounts
+        if not name and not number:
+            # All users will run the same `setup_user`, so one round funds them all.
+            await self._provide(dict.fromkeys(accounts, need))
+        elif name or need > self._needs[name, 0]:
+            await self._provide({accounts[number]: need})
+
+    async def settle(self) -> None:
+        """Wait until every node has the transactions of the setup."""
+        await self.settled_height()
+
+    def shared_state(self) -> dict[str, Any]:
+        """Return the adapter's attributes that `join` sets in other load generators."""
+        own = {"seed": self.seed, "fees": self.fees, "_gas_limits": self._gas_limits}
+        return super().shared_state() | own
+
+    async def announce(self, plan: Sequence[Session], progress: Progress) -> None:
+        """Note the keys of the planned writes, and fund the users for them."""
+        await super().announce(plan, progress)
+        if not self._needs:
+            return
+        costs = {
+            name: wei + self.workload.wei_per_write
+            for (name, _), wei in self._needs.items()
+        }
+        accounts, needs = self.client.wallets.accounts, Counter[Account]()
+        for session in plan:
+            for step in session.steps:
+                needs[accounts[session.customer]] += costs.get(step.operation, 0)
+        await self._provide(dict(needs))
+
+    async def provision(
+        self, plan: Sequence[Session], customers: int, progress: Progress
+    ) -> dict[str, float]:
+        """Read the nonces of this shard's users."""
+        assert self.seed is not None, "setup() or join() comes first"
+        await self.settled_height()
+        await self.open_wallets(self.seed, customers)
+        self.client.forget_setup()
+        return {"accounts": float(customers)}
+
+    def adopt(self, accounts: dict[str, int]) -> None:
+        """Use the accounts that other adapters created, so that `audit` knows them."""
+        super().adopt(accounts)
+        self.client.forget_setup()
+
+    # After the load
+
+    async def audit(self) -> Audit:
+        """Compare all nodes at one block height, and then run the read-back on the
+        largest group of nodes that agree.
+        """
+        client = self.client
+        client.hits_of_load()
+        height = await newest_height(client.every, client.watcher.shown)
+        witnesses = await read_block_hashes(client.every, client.components, height)
+        self.trusted = agreeing(client.every, witnesses)
+        keys = await self.stored_keys()
+        counted = [replace(w, orders=len(keys)) if w.digest else w for w in witnesses]
+        return Audit.of_keys(keys, tuple(counted))
+
+    def observations(self) -> list[dict[str, Any]]:
+        """Return the blocks seen during the load, and the limits that it hit."""
+        return self.client.observations()

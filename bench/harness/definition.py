@@ -1,0 +1,113 @@
+"""The base class of workloads, and the decorators that mark their operations."""
+
+import inspect
+import math
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar, overload
+
+from chandlery.bench.workload.profile import READ, WRITE
+
+WEIGHT_MIN = 1e-6
+MARK = "_chandlery_operation"
+Function = Callable[..., Awaitable[Any]]
+F = TypeVar("F", bound=Function)
+TargetT = TypeVar("TargetT")
+UserT = TypeVar("UserT")
+Key = str | bytes | int
+
+
+class Workload(Generic[TargetT, UserT]):
+    """An application's operations on one backend. Subclass `ChainWorkload` or
+    `ServiceWorkload`, and mark methods with `@read` and `@write`.
+
+    What the setup stores on `self` or in `user.state` is copied to every load
+    generator, so `pickle` must be able to save it.
+    """
+
+    noun = ""
+    """The word for one write in reports. The default is the name of the only write."""
+    users: Sequence[str] = ()
+    """The `id` of every user. It is set before `setup` runs."""
+
+    async def setup(self, target: TargetT, /) -> None:
+        """Prepare the target before the load, such as by deploying a contract."""
+
+    async def setup_user(self, user: UserT, /) -> None:
+        """Prepare one user before the load, such as by signing in."""
+
+    async def read_back(self, target: TargetT, /) -> Iterable[Key]:
+        """Return the idempotency key of every write that the target has applied, once
+        for each time that it was applied. Without this method, a run is not audited.
+        """
+        raise NotImplementedError
+
+
+@dataclass(frozen=True, slots=True)
+class OperationDefinition:
+    """A method that is marked with `@read` or `@write`."""
+
+    function: Function
+    kind: str
+    weight: float
+    is_audited: bool
+
+
+@overload
+def read(function: F, /) -> F: ...
+@overload
+def read(weight: float = 1) -> Callable[[F], F]: ...
+def read(weight: Any = 1) -> Any:
+    """Mark an `async` method as an operation that changes nothing. `weight` is how
+    often the operation occurs, relative to the others.
+    """
+    return _marked(READ, weight, is_audited=False)
+
+
+@overload
+def write(function: F, /) -> F: ...
+@overload
+def write(weight: float = 1, *, audit: bool = True) -> Callable[[F], F]: ...
+def write(weight: Any = 1, *, audit: bool = True) -> Any:
+    """Mark an `async` method as an operation that changes the target's state.
+
+    The write must pass `user.key` to the target, so that a retry is recognized and the
+    read-back can find it. Set `audit=False` for a write that stores no key.
+    """
+    return _marked(WRITE, weight, audit)
+
+
+def _marked(kind: str, weight: Any, is_audited: bool) -> Any:
+    if callable(weight):  # The decorator was used without parentheses.
+        return _marked(kind, 1, is_audited)(weight)
+    if not isinstance(weight, int | float) or not WEIGHT_MIN <= weight < math.inf:
+        raise ValueError(f"a weight must be a positive number, not {weight!r}")
+
+    def mark(function: Function) -> Function:
+        if not inspect.iscoroutinefunction(function):
+            raise TypeError(
+                f"@{kind} needs an `async def` method without `yield`, because all "
+                "users share one event loop"
+            )
+        definition = OperationDefinition(function, kind, float(weight), is_audited)
+        setattr(function, MARK, definition)
+        return function
+
+    return mark
+
+
+def operations_of(workload: type[Any]) -> dict[str, OperationDefinition]:
+    """Return the operations of a class and its bases, by name, in definition order."""
+    members: dict[str, Any] = {}
+    for base in reversed(workload.__mro__):
+        members |= vars(base)
+    return {
+        name: OperationDefinition(member, mark.kind, mark.weight, mark.is_audited)
+        for name, member in members.items()
+        if inspect.isfunction(member) and (mark := getattr(member, MARK, None))
+    }
+
+
+def defines(workload: type[Any], method: str) -> bool:
+    """Return whether a class overrides one of the optional methods of `Workload`."""
+    return getattr(workload, method) is not getattr(Workload, method)

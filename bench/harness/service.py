@@ -1,0 +1,226 @@
+"""Workloads for an HTTP service.
+
+A status of 400 to 499 means that a request failed without an effect. After a status of
+500 or more, or a broken connection, a write may have had an effect; the operation is
+then retried with the same idempotency key.
+"""
+
+import asyncio
+import random
+import secrets
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Any, ClassVar
+from urllib.parse import quote, urlencode
+
+import orjson
+
+from chandlery.bench.clients.http import Reply, RequestFailed
+from chandlery.bench.clients.interface import Answer, Progress, RequestError
+from chandlery.bench.clients.service import HEALTH_PATH, ServiceClient
+from chandlery.bench.harness.adapter import (
+    NO_CODE,
+    SETUP_TIMEOUT_S,
+    User,
+    WorkloadAdapter,
+)
+from chandlery.bench.harness.definition import Workload
+from chandlery.bench.harness.mistakes import UserCode
+from chandlery.bench.results.samples import Outcome
+
+IDEMPOTENCY_HEADER = "Idempotency-Key"
+SAFE_METHODS = ("GET", "OPTIONS")
+RETRIED_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+URL_CHARACTERS = "%/?&=:@!$'()*+,;[]~"
+BODY_TEXT_MAX = 200
+Headers = Mapping[str, str] | None
+Params = Mapping[str, Any] | None
+
+
+class Requests(ABC):
+    """HTTP requests to the service. `path` starts with a slash, `json` is the body, and
+    `params` is the query string.
+
+    Each method returns the response's JSON, or None if the body is not JSON. It raises
+    RequestError unless the status is 2xx.
+    """
+
+    @abstractmethod
+    async def _exchange(
+        self, method: str, path: str, json: object, headers: Headers
+    ) -> Any:
+        """Send one request whose path is already encoded."""
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        json: object = None,
+        *,
+        headers: Headers = None,
+        params: Params = None,
+    ) -> Any:
+        """Send a request with any method except HEAD."""
+        if not path.startswith("/"):
+            raise ValueError("a path starts with a slash; --target names the server")
+        if method.upper() == "HEAD":
+            raise ValueError("HEAD is not supported; use GET")
+        path = quote(path, URL_CHARACTERS)
+        if params:
+            path += ("&" if "?" in path else "?") + urlencode(params, doseq=True)
+        return await self._exchange(method.upper(), path, json, headers)
+
+    async def get(self, path: str, **options: Any) -> Any:
+        """Send a GET request."""
+        return await self.request("GET", path, **options)
+
+    async def post(self, path: str, json: object = None, **options: Any) -> Any:
+        """Send a POST request."""
+        return await self.request("POST", path, json, **options)
+
+    async def put(self, path: str, json: object = None, **options: Any) -> Any:
+        """Send a PUT request."""
+        return await self.request("PUT", path, json, **options)
+
+    async def patch(self, path: str, json: object = None, **options: Any) -> Any:
+        """Send a PATCH request."""
+        return await self.request("PATCH", path, json, **options)
+
+    async def delete(self, path: str, json: object = None, **options: Any) -> Any:
+        """Send a DELETE request."""
+        return await self.request("DELETE", path, json, **options)
+
+
+class Service(Requests):
+    """The service, as `setup` and `read_back` see it. Its requests are not measured."""
+
+    def __init__(self, adapter: "ServiceWorkloadAdapter") -> None:
+        self._adapter = adapter
+
+    @property
+    def keys(self) -> Sequence[str]:
+        """The keys of all planned writes, for a read-back that looks each one up."""
+        return self._adapter.keys
+
+    async def _exchange(
+        self, method: str, path: str, json: object, headers: Headers
+    ) -> Any:
+        client = self._adapter.client
+        try:
+            async with asyncio.timeout(SETUP_TIMEOUT_S):
+                reply = await client.request(0, 1, method, path, json, headers)
+        except RequestFailed as failure:
+            raise RequestError(failure.answer(method not in SAFE_METHODS)) from None
+        return _body_of(reply, method, path, method not in SAFE_METHODS)
+
+
+class ServiceUser(User, Requests):
+    """A simulated user of the service. The requests of a write carry `key` in the
+    header `Idempotency-Key`, with `-2`, `-3` and so on after the first one.
+    """
+
+    _adapter: "ServiceWorkloadAdapter"
+
+    async def send(
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        headers: Headers = None,
+        expected_key: bytes = b"",
+    ) -> Reply:
+        """Send a request as it is, and return the response whatever its status."""
+        operation, adapter = self.operation, self._adapter
+        self.requests += 1
+        home = await adapter.home_of(operation.session.customer)
+        try:
+            return await adapter.client.request(
+                *(home, operation.attempt, method, path, body, headers),
+                is_write=self._is_write,
+                expected_key=expected_key,
+            )
+        except RequestFailed as failure:
+            raise RequestError(failure.answer(self._is_write)) from None
+
+    async def _exchange(
+        self, method: str, path: str, json: object, headers: Headers
+    ) -> Any:
+        is_change = self._is_write and method not in SAFE_METHODS
+        if is_change and IDEMPOTENCY_HEADER.lower() not in map(
+            str.lower, headers or ()
+        ):
+            key = f"{self.key}-{self.writes + 1}" if self.writes else self.key
+            headers = {IDEMPOTENCY_HEADER: key, **(headers or {})}
+        reply = await self.send(method, path, json, headers)
+        if wait_s := reply.retry_after_s:
+            # The jitter keeps users from retrying at the same moment.
+            await asyncio.sleep(wait_s * random.uniform(1, 2))
+        body = _body_of(reply, method, path, self._is_write)
+        self.writes += is_change
+        return body
+
+
+def _body_of(reply: Reply, method: str, path: str, is_write: bool) -> Any:
+    status = reply.status
+    if status < 300:
+        return reply.body
+    # A redirect may follow a write that was applied, as after a submitted form.
+    is_refused = 400 <= status < 500
+    answer = Answer(
+        Outcome.UNKNOWN if is_write and not is_refused else Outcome.FAILED,
+        retryable=status >= 500 or status in RETRIED_STATUSES,
+        error=f"http_{status}",
+    )
+    text = f"{method} {path.partition('?')[0]} returned HTTP status {status}"
+    if reply.body is not None:
+        text += f": {orjson.dumps(reply.body).decode()[:BODY_TEXT_MAX]}"
+    raise RequestError(answer, text, status)
+
+
+class ServiceWorkload(Workload[Service, ServiceUser]):
+    """An application's operations on an HTTP service."""
+
+    command = ""
+    """The command that starts one server of the service, in the workload's folder. It
+    gets `HOST`, `PORT` and `DATABASE_URL` in its environment. A service that is given
+    by URL needs no command.
+    """
+    health_path = HEALTH_PATH
+    """The path of the health checks. Any status below 500 counts as healthy."""
+    headers: ClassVar[Mapping[str, str]] = {}
+    """Headers to send with every request."""
+
+
+class ServiceWorkloadAdapter(WorkloadAdapter):
+    """Runs a `ServiceWorkload` against one service."""
+
+    reads = "server"
+    user_type = ServiceUser
+
+    def __init__(
+        self, workload: ServiceWorkload, client: ServiceClient, code: UserCode = NO_CODE
+    ) -> None:
+        super().__init__(workload, code)
+        self.client = client
+
+    async def open(self) -> None:
+        """Connect to the service."""
+        await self.client.open()
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self.client.close()
+
+    def target(self) -> Service:
+        """Return the argument of the workload's `setup` and `read_back`."""
+        return Service(self)
+
+    async def create_users(self, count: int, progress: Progress) -> list[str]:
+        """Return names that a service which outlives the trial has not seen before."""
+        unique = secrets.token_hex(4)
+        return [f"user-{unique}-{number}" for number in range(count)]
+
+    async def home_of(self, customer: int) -> int:
+        """Return the index of the entrance that a user prefers."""
+        return self.client.home_of(customer)

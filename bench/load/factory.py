@@ -1,0 +1,80 @@
+"""Creates the client that runs a workload against a running target."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from chandlery.bench.clients.interface import Adapter
+from chandlery.bench.clients.service import ServiceClient
+from chandlery.bench.errors import BenchError, reading
+from chandlery.bench.harness.service import ServiceWorkloadAdapter
+from chandlery.bench.results.descriptor import FOLLOWER, Descriptor
+from chandlery.bench.shop.factory import shop_adapter
+from chandlery.bench.workload.scenario import CLIENTS
+from chandlery.common.documents import read_json
+from chandlery.common.processes.placement import ACCESS_HEADER
+
+if TYPE_CHECKING:
+    from chandlery.bench.harness.loading import WorkloadFile
+
+
+def make_adapter(
+    descriptor: Descriptor,
+    folder: Path,
+    client: str = CLIENTS[0],
+    asks_first: bool = False,
+    workload: "WorkloadFile | None" = None,
+) -> Adapter:
+    """Return an unopened adapter for a user's workload, or by default for the shop.
+
+    `folder` holds the clients' credentials and funded accounts, and `client` names the
+    HTTP transport. With `asks_first`, all customers use the first (nearest) endpoint.
+    """
+    if workload is None:
+        return shop_adapter(descriptor, folder, client, asks_first)
+    if descriptor.world == "chain":
+        return _chain_adapter(descriptor, folder, client, asks_first, workload)
+    if workload.service is None:
+        raise BenchError(f"{workload.source.path.name} defines no ServiceWorkload")
+    own = workload.service()
+    headers = {**own.headers, **_access_headers(folder)}
+    service = ServiceClient(descriptor, client, headers, asks_first, own.health_path)
+    return ServiceWorkloadAdapter(own, service, workload.code)
+
+
+def _chain_adapter(
+    descriptor: Descriptor,
+    folder: Path,
+    client: str,
+    asks_first: bool,
+    workload: "WorkloadFile",
+) -> Adapter:
+    # These imports are deferred because the signing libraries load slowly.
+    from chandlery.bench.clients.chain import ChainClient, read_gateway
+    from chandlery.bench.clients.funds import account_seed
+    from chandlery.bench.clients.transactions import read_funders
+    from chandlery.bench.harness.chain import ChainWorkloadAdapter
+
+    if workload.chain is None:
+        raise BenchError(f"{workload.source.path.name} defines no ChainWorkload")
+    owner, *funders = read_funders(folder / "accounts.json")
+    chain = ChainClient(
+        [endpoint.url for endpoint in descriptor.endpoints],
+        [endpoint.component for endpoint in descriptor.endpoints],
+        funders,
+        client,
+        read_gateway(folder),
+        asks_first,
+        descriptor.limits,
+        [part.name for part in descriptor.components if part.role == FOLLOWER],
+    )
+    seed = account_seed(folder)
+    return ChainWorkloadAdapter(workload.chain(), chain, owner, seed, workload.code)
+
+
+def _access_headers(folder: Path) -> dict[str, str]:
+    """Return the header without which the proxies of a cluster refuse requests."""
+    if not (folder / "admin.json").is_file():
+        return {}
+    with reading():
+        key = read_json(folder / "admin.json").get("access_key")
+    return {ACCESS_HEADER: str(key)} if key else {}

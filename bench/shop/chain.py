@@ -1,0 +1,247 @@
+"""The shop's workload on a blockchain.
+
+Before the load, each customer gets an account, a delivery address, pre-signed orders,
+and money from the funded accounts in the network's folder. No measured latency includes
+this preparation; its duration is reported separately.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from chandlery.bench.clients.chain import ChainClient, Gateway
+from chandlery.bench.clients.funds import Funds
+from chandlery.bench.clients.interface import Answer, Progress, Setup, Shard
+from chandlery.bench.clients.nodes import Nodes
+from chandlery.bench.clients.state import agreeing
+from chandlery.bench.clients.transactions import (
+    GAS_MARGIN,
+    PURSE_WEI,
+    estimate_gas,
+    read_fees,
+    send_transactions,
+)
+from chandlery.bench.clients.wallets import Account, Call, Fees, Signed, Wallets
+from chandlery.bench.clients.watcher import Watcher
+from chandlery.bench.harness.chain import ChainUser, ChainWorkload, ChainWorkloadAdapter
+from chandlery.bench.harness.definition import read, write
+from chandlery.bench.results.samples import Audit, Outcome
+from chandlery.bench.shop import contract as audit
+from chandlery.bench.shop.contract import Shop, order_in
+from chandlery.bench.shop.data import (
+    Design,
+    check_same_catalogue,
+    sealed_address,
+    setup_of,
+)
+from chandlery.bench.workload.declared import Limits
+from chandlery.bench.workload.schedule import Session
+from chandlery.bench.workload.shop import SHOP
+
+
+class ShopOnChain(ChainWorkload):
+    """The shop's operations. They avoid the ABI encoder, which costs CPU time."""
+
+    def __init__(self, shop: Shop) -> None:
+        self.shop = shop
+
+    @read
+    async def browse(self, user: ChainUser) -> None:
+        """Read the whole catalogue in one request, as the storefront does."""
+        await user.batch(self.shop.look, is_own=False)
+
+    @write
+    async def place_order(self, user: ChainUser) -> Answer:
+        """Order and pay with one transaction."""
+        final = await user.send(self.shop.call_of)
+        if (placed := order_in(final.logs)) is None:
+            error = "no OrderPlaced"
+            return Answer(Outcome.FAILED, error=error, final_ns=final.final_ns)
+        order, total = placed
+        return Answer(
+            Outcome.OK, order=str(order), amount=total, final_ns=final.final_ns
+        )
+
+    @read
+    async def track(self, user: ChainUser) -> None:
+        """Read the order that the session has placed."""
+        await user.batch([self.shop.view_of("order", int(user.operation.order or 0))])
+
+    @read
+    async def read_profile(self, user: ChainUser) -> None:
+        """Read the customer's delivery address."""
+        await user.batch([self.shop.view_of("profile", int(user.id, 16))])
+
+    @write(audit=False)
+    async def change_address(self, user: ChainUser) -> None:
+        """Store a new delivery address."""
+        await user.send(self.shop.call_of)
+
+
+class ChainAdapter(ChainWorkloadAdapter):
+    """Runs the shop on a chain. It adds pre-signing, and audits money and stock."""
+
+    def __init__(
+        self,
+        urls: Sequence[str],
+        components: Sequence[str],
+        shop: Shop,
+        funders: list[Account],
+        client: str,
+        gateway: Gateway | None = None,
+        asks_first: bool = False,
+        limits: Limits | None = None,
+        followers: Collection[str] = (),
+        seed: str | None = None,
+    ) -> None:
+        """`followers` names those of the `components` that do not validate."""
+        chain = ChainClient(
+            urls, components, funders, client, gateway, asks_first, limits, followers
+        )
+        super().__init__(ShopOnChain(shop), chain, seed=seed)
+        self._shop = shop
+        self._since = 0
+        self._orders_before = 0
+        self._money_before = 0
+        self._stock_before = 0
+
+    async def setup(
+        self, users: int, progress: Progress, earlier: Setup | None = None
+    ) -> Setup:
+        """Read the catalogue of the shop, which was deployed with the target."""
+        return setup_of(await self.catalogue())
+
+    async def join(self, setup: Setup, shard: Shard) -> None:
+        """Read the catalogue in another load generator."""
+        self.shard = shard
+        check_same_catalogue(await self.catalogue(), setup)
+
+    async def catalogue(self) -> Sequence[Design]:
+        """Return the candle designs on sale.
+
+        Also record the contract's current order count, money and stock. `audit` later
+        uses these as its starting values.
+        """
+        nodes, height = self.client.every, await self.settled_height()
+        self._since = height + 1
+        self._orders_before = await audit.count_orders(nodes, self._shop, height)
+        self._money_before = await audit.read_money(nodes, self._shop, height)
+        await audit.read_shelves(nodes, self._shop, height)
+        self._stock_before = self._shop.stock
+        return self._shop.designs
+
+    async def provision(
+        self, plan: Sequence[Session], customers: int, progress: Progress
+    ) -> dict[str, float]:
+        """Fund the customers, set their addresses and pre-sign their orders."""
+        # Wait for nodes that still lag from an earlier load, because customers will use
+        # every node.
+        await self.settled_height()
+        client = self.client
+        self.fees = await read_fees(client.every)
+        seed = self.seed or self._shop.address + plan[0].steps[0].reference
+        wallets = await self.open_wallets(seed, customers)
+        self._accounts = wallets.numbers
+        purses = dict.fromkeys(wallets.accounts, PURSE_WEI)
+        await client.funds.provide(purses, self.fees, progress)
+        chain = Chain(client.every, client.watcher, self._shop)
+        await set_profiles(chain, wallets, progress)
+        order = first_order(plan)
+        if order is not None:
+            buyer = wallets.accounts[order[0].customer]
+            await estimate_place(chain, buyer, self._shop.call_of(*order))
+        progress("signing the planned orders")
+        wallets.sign_plan(plan, SHOP.writes, self._shop.call_of)
+        client.forget_setup()
+        return {
+            "accounts": float(customers),
+            "transactions_signed": float(wallets.signed_count),
+            "signing_cpu_s": wallets.signing_cpu_s,
+            "gas_limit_of_an_order": float(self._shop.gas["place"]),
+        }
+
+    async def audit(self) -> Audit:
+        """Compare all nodes at one block height. Then read the orders, money and stock
+        from the largest group of nodes that agree.
+        """
+        client = self.client
+        client.hits_of_load()
+        height = await audit.read_height(client.every, client.watcher.shown)
+        witnesses = await audit.read_witnesses(
+            client.every, self._shop, client.components, height
+        )
+        nodes = agreeing(client.every, witnesses)
+        orders = await audit.read_orders(
+            nodes,
+            self._shop,
+            self._accounts,
+            (self._since, height),
+            self._orders_before,
+        )
+        held = await audit.read_money(nodes, self._shop, height)
+        lowest = await audit.read_shelves(nodes, self._shop, height)
+        return Audit(
+            orders,
+            held=held - self._money_before,
+            stock_taken=self._stock_before - self._shop.stock,
+            stock_lowest=lowest,
+            witnesses=witnesses,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Chain:
+    """The nodes, block watcher and contract needed to set up customers."""
+
+    nodes: Nodes
+    watcher: Watcher
+    shop: Shop
+
+
+async def fund(
+    chain: Chain,
+    funders: list[Account],
+    wallets: Wallets,
+    fees: Fees,
+    progress: Progress,
+) -> None:
+    """Send money to every customer, from the funded accounts in turn."""
+    purses = dict.fromkeys(wallets.accounts, PURSE_WEI)
+    await Funds(chain.nodes, chain.watcher, funders).provide(purses, fees, progress)
+
+
+async def set_profiles(chain: Chain, wallets: Wallets, progress: Progress) -> None:
+    """Set a delivery address for every customer."""
+    account = wallets.accounts[0]
+    call = chain.shop.profile_call(sealed_address(0, 0))
+    await _estimate(chain, "set_profile", account, call)
+    signed = [
+        wallets.sign_next(number, chain.shop.profile_call(sealed_address(number, 0)))
+        for number in range(len(wallets.accounts))
+    ]
+    await send_all(chain, signed, "addresses set", progress)
+
+
+def first_order(plan: Sequence[Session]) -> tuple[Session, int] | None:
+    """Return the session and step index of a plan's first order, or None."""
+    for session in plan:
+        for position, step in enumerate(session.steps):
+            if step.operation == "place_order":
+                return session, position
+    return None
+
+
+async def estimate_place(chain: Chain, account: Account, call: Call) -> None:
+    """Estimate the gas limit of an order on this chain."""
+    await _estimate(chain, "place", account, call)
+
+
+async def _estimate(chain: Chain, function: str, account: Account, call: Call) -> None:
+    used = await estimate_gas(chain.nodes, account, call)
+    chain.shop.gas[function] = int(used * GAS_MARGIN)
+
+
+async def send_all(
+    chain: Chain, transactions: Sequence[Signed], what: str, progress: Progress
+) -> None:
+    """Send transactions and wait until every node has them in a final block."""
+    await send_transactions(chain.nodes, chain.watcher, transactions, what, progress)

@@ -1,0 +1,128 @@
+"""The shop's workload on the synthetic target, which tests the benchmark itself."""
+
+import secrets
+from collections.abc import Sequence
+from typing import Any
+
+from chandlery.bench.clients.interface import (
+    Answer,
+    Progress,
+    RequestError,
+    Setup,
+    Shard,
+)
+from chandlery.bench.clients.service import ServiceClient
+from chandlery.bench.harness.definition import read, write
+from chandlery.bench.harness.service import (
+    ServiceUser,
+    ServiceWorkload,
+    ServiceWorkloadAdapter,
+)
+from chandlery.bench.results.descriptor import Descriptor
+from chandlery.bench.results.samples import Audit, OrderFact, Outcome
+from chandlery.bench.shop.data import Design, check_same_catalogue, setup_of
+from chandlery.bench.workload.schedule import Session
+
+
+class SyntheticShop(ServiceWorkload):
+    """The operations of the fake shop. A refusal is never retried."""
+
+    def __init__(self) -> None:
+        self.prefix = f"shopper-{secrets.token_hex(4)}-"
+
+    @read
+    async def browse(self, user: ServiceUser) -> None:
+        """Read the catalogue."""
+        await _served(user, "GET", "/catalogue")
+
+    @write
+    async def place_order(self, user: ServiceUser) -> Answer:
+        """Place an order."""
+        operation = user.operation
+        body = {
+            "reference": operation.key,
+            "customer": f"{self.prefix}{operation.session.customer}",
+            "quantity": operation.step.quantity,
+        }
+        order = await _served(user, "POST", "/orders", body)
+        return Answer(Outcome.OK, order=order["id"], amount=order["amount"])
+
+    @read
+    async def track(self, user: ServiceUser) -> None:
+        """Read the order that the session has placed."""
+        await _served(user, "GET", f"/orders/{user.operation.order}")
+
+    @read
+    async def read_profile(self, user: ServiceUser) -> None:
+        """Read a profile."""
+        await _served(user, "GET", "/profile")
+
+    @write(audit=False)
+    async def change_address(self, user: ServiceUser) -> None:
+        """Store a profile."""
+        await _served(user, "PUT", "/profile", {})
+
+
+async def _served(
+    user: ServiceUser, method: str, path: str, body: object = None
+) -> Any:
+    reply = await user.send(method, path, body)
+    if reply.status >= 300:
+        raise RequestError(Answer(Outcome.FAILED, error=reply.reason))
+    return reply.body
+
+
+class SyntheticAdapter(ServiceWorkloadAdapter):
+    """Runs the fake shop that is used to test the benchmark itself."""
+
+    workload: SyntheticShop
+
+    def __init__(self, descriptor: Descriptor, client: str) -> None:
+        super().__init__(SyntheticShop(), ServiceClient(descriptor, client, {}))
+        self._http = self.client.http
+        self._orders_before = 0
+
+    async def open(self) -> None:
+        """Connect, and count the existing orders so that `audit` can skip them."""
+        await super().open()
+        body = (await self._http.request("GET", "/audit")).body
+        self._orders_before = len(body["orders"])
+
+    async def setup(
+        self, users: int, progress: Progress, earlier: Setup | None = None
+    ) -> Setup:
+        """Read the catalogue."""
+        return setup_of(await self.catalogue())
+
+    async def join(self, setup: Setup, shard: Shard) -> None:
+        """Read the catalogue in another load generator."""
+        self.shard = shard
+        check_same_catalogue(await self.catalogue(), setup)
+
+    async def catalogue(self) -> Sequence[Design]:
+        """Return the synthetic designs, which all have the same price."""
+        body = (await self._http.request("GET", "/catalogue")).body
+        return [Design(0, 0, n, body["price"]) for n in range(body["designs"])]
+
+    async def provision(
+        self, plan: Sequence[Session], customers: int, progress: Progress
+    ) -> dict[str, float]:
+        """Give each customer an account name, which `audit` uses to match orders."""
+        self._accounts = {f"{self.workload.prefix}{n}": n for n in range(customers)}
+        return {}
+
+    async def audit(self) -> Audit:
+        """Read every order back."""
+        body = (await self._http.request("GET", "/audit")).body
+        orders = tuple(
+            OrderFact(
+                order=order["id"],
+                reference=order["reference"],
+                customer=self._accounts.get(order["customer"], -1),
+                status=order["status"],
+                amount=order["amount"],
+                quantity=order["quantity"],
+            )
+            for order in body["orders"][self._orders_before :]
+        )
+        return Audit(orders, held=None, stock_taken=None, stock_lowest=None)
