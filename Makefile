@@ -67,9 +67,9 @@ check: $(VENV)/.tools ## check lint, types, import rules, links and generated pa
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
-	@# The JavaScript type check needs Node.js. Only CI fails if it cannot be installed.
-	@if test -n "$$CI$$TESTS_MUST_RUN"; then $(BIN)/python -m tests.programs typescript; \
-	elif command -v npm >/dev/null; then $(BIN)/python -m tests.programs typescript || true; fi
+	@# The JavaScript checks need Node.js, and clippy needs Rust. Only CI fails without them.
+	@if test -n "$$CI$$TESTS_MUST_RUN"; then $(BIN)/python -m tests.programs typescript biome clippy; \
+	elif command -v npm >/dev/null; then $(BIN)/python -m tests.programs typescript biome || true; fi
 	$(PYTEST) -q -m lint $(LINT_FILES)
 
 fresh: $(VENV)/.tools .provided ## run the property tests with new random examples

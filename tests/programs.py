@@ -37,6 +37,7 @@ DEBIAN = {
 }
 NPM = {
     "typescript": ("typescript@5.9.3",),
+    "biome": ("@biomejs/biome@2.6.12",),
     "foundry": (
         *("@foundry-rs/anvil@1.7.1", "@foundry-rs/cast@1.7.1"),
         *("@foundry-rs/forge@1.7.1", "solc@0.8.39"),
@@ -77,6 +78,10 @@ CONDA = {
 GO = {"geth": ("github.com/ethereum/go-ethereum/cmd/geth@v1.17.10",)}
 """Go programs for long tests. They take minutes to build, so they are installed only by
 name: `python -m tests.programs geth`. A copy on PATH, as from conda-forge, also works.
+"""
+RUST_VERSION = "1.95.0"
+"""The Rust release whose clippy is used, because each release adds lints. If the
+default toolchain is another one, rustup installs this release next to it.
 """
 UNPACKED = {
     "prometheus": ("prometheus",),
@@ -154,6 +159,23 @@ def javascript(folder: str) -> tuple[str, Path]:
     return node, packages
 
 
+def cargo_with_clippy() -> tuple[str, ...]:
+    """Return the command of the cargo that has the pinned clippy, or skip the test."""
+    return _find_clippy() or lacking(f"clippy of Rust {RUST_VERSION}")
+
+
+def _find_clippy() -> tuple[str, ...] | None:
+    # The clippy of Rust 1.95.0 calls itself 0.1.95.
+    expected = f"clippy 0.{RUST_VERSION.rpartition('.')[0]} "
+    for cargo in (("cargo",), ("rustup", "run", RUST_VERSION, "cargo")):
+        if shutil.which(cargo[0]):
+            command = [*cargo, "clippy", "--version"]
+            result = subprocess.run(command, capture_output=True, text=True)
+            if result.stdout.startswith(expected):
+                return cargo
+    return None
+
+
 def python(name: str) -> Path:
     """Return the interpreter of a PYPI entry, or skip the test."""
     found = FOLDER / name / "bin/python"
@@ -217,15 +239,15 @@ def node_for(folder: str) -> str | None:
 
 
 def main(names: Sequence[str] = ()) -> int:
-    """Install everything, or only the named NPM and GO entries. Return 1 on failure."""
+    """Install everything, or only the named programs: "clippy", or entries of NPM and
+    GO. Return 1 on failure.
+    """
     FOLDER.mkdir(exist_ok=True)
     if names:
-        faults = [
-            _fault_of(partial(_from_go if n in GO else _from_npm, n)) for n in names
-        ]
+        faults = [_fault_of(partial(_install, name)) for name in names]
         sys.stderr.writelines(f"{fault}\n" for fault in faults if fault)
         return int(any(faults))
-    steps: list[Callable[[], None]] = [_all_of_debian]
+    steps: list[Callable[[], None]] = [_all_of_debian, _install_clippy]
     steps += [lambda name=name: _from_npm(name) for name in NPM]
     steps += [lambda name=name: _from_pypi(name) for name in PYPI]
     steps += [lambda name=name: _from_conda(name) for name in CONDA]
@@ -233,6 +255,25 @@ def main(names: Sequence[str] = ()) -> int:
         faults = [*filter(None, pool.map(_fault_of, steps))]
     print("\n".join(faults) or "all programs that tests run are here")
     return int(bool(faults))
+
+
+def _install(name: str) -> None:
+    if name == "clippy":
+        _install_clippy()
+    elif name in GO:
+        _from_go(name)
+    else:
+        _from_npm(name)
+
+
+def _install_clippy() -> None:
+    if _find_clippy():
+        return
+    if not shutil.which("rustup"):
+        raise OSError(f"installing the clippy of Rust {RUST_VERSION} needs rustup")
+    print(f"getting the clippy of Rust {RUST_VERSION}", flush=True)
+    options = ("--profile", "minimal", "--component", "clippy", "--no-self-update")
+    _run("rustup", "toolchain", "install", RUST_VERSION, *options)
 
 
 def _fault_of(step: Callable[[], None]) -> str:

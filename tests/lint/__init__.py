@@ -1,0 +1,1 @@
+"""Checks of the Rust and JavaScript sources, which `make check` runs."""
