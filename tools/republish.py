@@ -17,6 +17,7 @@ from chandlery.bench.analysis.failover import experiments_of
 from chandlery.bench.analysis.metrics import BY_NAME, values_of
 from chandlery.bench.analysis.run import RunResult, TargetResult, read_run
 from chandlery.bench.report.answer import plain_name
+from chandlery.bench.report.charts import SCALING_SVG
 from chandlery.bench.report.headline import (
     FAULT_NAMES,
     fault_conditions,
@@ -54,8 +55,10 @@ from chandlery.bench.results.folder import RunFolder, read_json
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "docs" / "results"
 COMPONENT_FIGURES = RESULTS / "components.json"
-SCENARIOS = ("standard", "world", "holiday")
-"""The published scenarios. The README summarizes the first one."""
+SCENARIOS = ("standard", "scaling", "world")
+"""The published scenarios. The README has a table of `standard` and a chart of
+`scaling`.
+"""
 GENERATED = re.compile(r"(<!-- results:[^\n]*\n).*(<!-- end of results -->)", re.DOTALL)
 """The generated block of a hand-written page, with its two marker lines."""
 NOT_MEASURED = "not measured"
@@ -68,18 +71,22 @@ def store_run(name: str, source: Path) -> None:
 
 
 def published_runs() -> Runs:
-    """Return the published run of each scenario."""
-    return {name: read_run(RunFolder.open(RESULTS / name)) for name in SCENARIOS}
+    """Return the published run of each scenario that has one."""
+    names = (name for name in SCENARIOS if (RESULTS / name).is_dir())
+    return {name: read_run(RunFolder.open(RESULTS / name)) for name in names}
 
 
 def pages(runs: Runs) -> dict[Path, str]:
     """Return the text that each wholly or partly generated page should have."""
     shared = shared_limits(runs)
     readme, performance = ROOT / "README.md", ROOT / "docs" / "performance.md"
+    summary = readme_blocks(runs["standard"])
+    if "scaling" in runs:
+        summary += scaling_blocks(runs["scaling"])
     return {
         **{run.folder / "README.md": page_of(run, shared) for run in runs.values()},
         RESULTS / "README.md": index_page(runs),
-        readme: _with_block(readme, readme_blocks(runs[SCENARIOS[0]])),
+        readme: _with_block(readme, summary),
         performance: _with_block(performance, component_blocks(COMPONENT_FIGURES)),
     }
 
@@ -144,12 +151,12 @@ def _invalid_trials(run: RunResult) -> str:
     return f"{len(repeated)} of {len(trials)}" + f"; {count} repeated" * bool(repeated)
 
 
-# The README's table and chart
+# The README's table and charts
 
 
 def readme_blocks(run: RunResult) -> list[Block]:
     """Return the README's table, the conditions of its figures, and its chart."""
-    folder = f"docs/results/{SCENARIOS[0]}"
+    folder = "docs/results/standard"
     experiments = experiments_of(run)
     fault = FAULT_NAMES[experiments[0].kind] if experiments else "failure"
     tail = _tail_quantile(run)
@@ -163,6 +170,18 @@ def readme_blocks(run: RunResult) -> list[Block]:
         Table(header, [_row(run, target) for target in run.targets], is_numeric=True),
         Text(f"{_conditions(run)} See the [full report]({folder}/README.md)."),
         *(replace(chart, file=f"{folder}/{chart.file}") for chart in charts),
+    ]
+
+
+def scaling_blocks(run: RunResult) -> list[Block]:
+    """Return the README's scaling chart, with the setups that its numbers stand for."""
+    folder = "docs/results/scaling"
+    charts = [chart for chart in headline_charts(run) if chart.file == SCALING_SVG]
+    steps = ", ".join(f"{n} `{target.name}`" for n, target in enumerate(run.targets, 1))
+    link = f"See the [scaling report]({folder}/README.md)."
+    return [
+        *(replace(chart, file=f"{folder}/{chart.file}") for chart in charts),
+        Text(f"The steps are {steps}. {link}" if charts else link),
     ]
 
 

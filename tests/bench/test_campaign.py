@@ -466,7 +466,7 @@ def test_the_standard_size_is_expected_to_end_within_90_minutes() -> None:
     assert expected_minutes(STANDARD, STANDARD.targets) <= 90
 
 
-@pytest.mark.parametrize("name", ["standard", "world", "holiday"])
+@pytest.mark.parametrize("name", ["standard", "scaling", "world"])
 def test_a_published_scenario_has_time_to_repeat_invalid_trials(name: str) -> None:
     scenario = load_scenario(find_scenario(name))
     expected_s = 60 * expected_minutes(scenario, scenario.targets)

@@ -11,7 +11,7 @@ from chandlery.bench.results.folder import MANIFEST, RunFolder, read_json, write
 from tools import results
 from tools.results import ORIGIN, Runner, check_origin, git, locked, measure
 
-STEPS = ["executors", "devchain", "history", "holiday", "world", "standard"]
+STEPS = ["executors", "devchain", "history", "world", "scaling", "standard"]
 
 
 def commit(root: Path, name: str, text: str = "changed") -> None:
@@ -72,7 +72,7 @@ class FakeRunner:
 
 
 def test_an_interrupted_run_continues_and_no_finished_one_is_repeated(root, work):
-    run = FakeRunner(world=["interrupt"], holiday=["failed check"])
+    run = FakeRunner(scaling=["interrupt"], world=["failed check"])
     with pytest.raises(KeyboardInterrupt):
         measure(root, work, run)
     first = git(root, "rev-parse", "HEAD")
@@ -81,32 +81,32 @@ def test_an_interrupted_run_continues_and_no_finished_one_is_repeated(root, work
     (root / "README.md").write_text("not committed")
     assert measure(root, work, run)["commit"] == first
     measure(root, work, run)
-    assert run.calls == [*STEPS[:5], "resume world", "standard"]
+    assert run.calls == [*STEPS[:5], "resume scaling", "standard"]
 
 
 def test_a_crash_is_not_taken_for_the_end_of_a_run(root, work):
-    run = FakeRunner(holiday=["interrupt", "crash"])
+    run = FakeRunner(world=["interrupt", "crash"])
     with pytest.raises(KeyboardInterrupt):
         measure(root, work, run)
     with pytest.raises(BenchError, match="broke off"):
         measure(root, work, run)
     measure(root, work, run)
-    assert run.calls.count("resume holiday") == 2
+    assert run.calls.count("resume world") == 2
 
 
 def test_a_target_that_cannot_be_measured_gets_one_more_attempt(root, work):
-    run = FakeRunner(holiday=["missing"], world=["missing", "missing"])
+    run = FakeRunner(world=["missing"], scaling=["missing", "missing"])
     with pytest.raises(BenchError, match="single: no such program"):
         measure(root, work, run)
-    assert run.calls[3:] == ["holiday", "resume holiday", "world", "resume world"]
+    assert run.calls[3:] == ["world", "resume world", "scaling", "resume scaling"]
 
 
 @pytest.mark.parametrize("outcome", ["invalid", "error"])
 def test_an_incomplete_run_is_resumed_once_and_then_kept(root, work, outcome):
-    run = FakeRunner(world=[outcome] * 3)
+    run = FakeRunner(scaling=[outcome] * 3)
     measure(root, work, run)
     measure(root, work, run)
-    assert run.calls == [*STEPS[:5], "resume world", "standard"]
+    assert run.calls == [*STEPS[:5], "resume scaling", "standard"]
 
 
 @pytest.mark.parametrize("name", ["node/main.py", "node/new.py"])

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import shutil
 from dataclasses import asdict
 
 import pytest
@@ -24,6 +25,7 @@ from chandlery.bench.results.document import as_markdown
 from chandlery.bench.workload.scenario import KneeSearch
 from tests.bench.analysis.test_sweep import made_probe, swept
 from tests.bench.made_run import make_series
+from tools import republish
 
 CORES, BLOCKS_PER_S = 0.2, 4.0
 
@@ -138,6 +140,20 @@ def test_the_scaling_chart_names_each_steps_servers_and_bottleneck(result):
         ("4 of 0.2 core", "validator"),
         ("7 of 0.2 core", "validator"),
     ]
+
+
+def test_the_readme_shows_the_chart_of_a_stored_scaling_run(
+    result, tmp_path, monkeypatch
+):
+    shutil.copytree(republish.RESULTS / "standard", tmp_path / "standard")
+    monkeypatch.setattr(republish, "RESULTS", tmp_path)
+    readme = republish.ROOT / "README.md"
+    assert "scaling.svg" not in republish.pages(republish.published_runs())[readme]
+    publish(result, tmp_path / "scaling")
+    pages = republish.pages(republish.published_runs())
+    assert "](docs/results/scaling/scaling.svg)" in pages[readme]
+    assert f"2 `{result.targets[1].name}`" in pages[readme]
+    assert "[scaling](scaling/README.md)" in pages[tmp_path / "README.md"]
 
 
 def test_the_report_labels_the_projection_and_states_its_error(result, tmp_path):

@@ -46,9 +46,9 @@ def test_every_published_figure_is_what_the_stored_data_say(runs) -> None:
 
 
 @pytest.mark.lint
-def test_only_the_published_scenarios_have_pages() -> None:
+def test_only_the_published_scenarios_have_pages(runs) -> None:
     found = {path.parent.name for path in republish.RESULTS.rglob("manifest.json")}
-    assert found == set(republish.SCENARIOS)
+    assert found == set(runs)
 
 
 @pytest.mark.lint
