@@ -100,21 +100,27 @@ def compose(settings: Settings, layout: Layout) -> Plan:
         software=software,
         scalers=shape.scalers,
         background=shape.background,
-        admin={
-            "token": secrets.admin_token,
-            "urls": tier.admin_urls,
-            **({"service": True} if rung.runs_service else {}),
-            "dsn": database.audit_dsn,
-            **({"agents": database.agents} if database.agents else {}),
-            **({"dns": edges.addresses} if edges.addresses else {}),
-            **({"access_key": where.password("access")} if where.spread else {}),
-        },
+        admin=_admin(tier, edges),
     )
     # If the shop has several hosts, the benchmark waits until it serves.
     if not where.spread:
         plan.is_serving = tier.is_serving
     plan.before = partial(_install, plan, settings, secrets)
     return plan
+
+
+def _admin(tier: WebTier, edges: EdgePart) -> dict[str, object]:
+    """Return the content of admin.json."""
+    database, where = tier.database, tier.where
+    return {
+        "token": tier.secrets.admin_token,
+        "urls": tier.admin_urls,
+        "dsn": database.audit_dsn,
+        **({"service": True} if tier.rung.runs_service else {}),
+        **({"agents": database.agents} if database.agents else {}),
+        **({"dns": edges.addresses} if edges.addresses else {}),
+        **({"access_key": where.password("access")} if where.spread else {}),
+    }
 
 
 def _add_edges(shape: "_Shape", tier: WebTier, port: int) -> EdgePart:
