@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, overload
 
 ANSWER_BYTES_MAX = 1 << 20
@@ -13,6 +14,7 @@ DEAD_TIMEOUT_S = 10.0
 DISK_FULL = "disk-full"
 FSYNC_ERROR = "fsync-error"
 ENDS_PROCESSES = (DISK_FULL, FSYNC_ERROR)
+GIFT_WEI = 900 * 10**18
 NOTICED_S = 1.0
 PACKET_FAULTS = ("partition", "one-way", "loss")
 LINK_FAULTS = ("partition", "split", "one-way", "loss", "delay")
@@ -64,3 +66,28 @@ class ThinnedPlan(Sequence[Any]):
 
     def __getitem__(self, at: int | slice) -> Any:
         return self._plan[at]
+
+
+async def funded_accounts_file(
+    url: str, named: str, beside: Path | None, folder: Path, limits: Any = None
+) -> Path:
+    """Return the path of a file of accounts that have money, or raise TargetError.
+
+    The first choice is `named` ("" if none), and the second is `beside`. Otherwise the
+    standard development accounts are written to a file in `folder`.
+    """
+    from chandlery.bench.clients.funds import HOW_TO_AFFORD, balances_of
+    from chandlery.bench.clients.nodes import connected
+    from chandlery.bench.clients.transactions import read_funders
+    from chandlery.bench.targets.launch import TargetError
+    from chandlery.bench.targets.remote import development_accounts
+    from chandlery.common.documents import write_json
+
+    path = Path(named) if named else beside
+    if path is None or not (named or path.is_file()):
+        write_json(path := folder / "development.json", development_accounts())
+    async with connected([url], limits) as nodes:
+        addresses = [account.address for account in read_funders(path)]
+        if not any(await balances_of(nodes, addresses)):
+            raise TargetError(f"the accounts have no money there. {HOW_TO_AFFORD}")
+    return path

@@ -75,9 +75,16 @@ CONDA = {
     "postgres14": ("postgresql=14.23",),
 }
 """Packages from conda-forge."""
-GO = {"geth": ("github.com/ethereum/go-ethereum/cmd/geth@v1.17.10",)}
+GO = {
+    "geth": ("github.com/ethereum/go-ethereum/cmd/geth@v1.17.10",),
+    # This version lacks eth_getBlockReceipts, and uses internals of Go's runtime.
+    "geth-1.12": (
+        "-ldflags=-checklinkname=0",
+        "github.com/ethereum/go-ethereum/cmd/geth@v1.12.2",
+    ),
+}
 """Go programs for long tests. They take minutes to build, so they are installed only by
-name: `python -m tests.programs geth`. A copy on PATH, as from conda-forge, also works.
+name: `python -m tests.programs geth`. For `geth`, a copy on PATH also works.
 """
 RUST_VERSION = "1.95.0"
 """The Rust release whose clippy is used, because each release adds lints. If the
@@ -114,8 +121,8 @@ def require(*names: str) -> None:
             pgbouncer()
         elif name == "postgres14":
             postgres14()
-        elif name == "geth":
-            geth()
+        elif name in GO:
+            geth(name)
         elif name in NPM:
             javascript(name)
         elif name in PYPI:
@@ -142,11 +149,12 @@ def foundry(name: str) -> Path:
     return Path(found) if found else lacking(name)
 
 
-def geth() -> Path:
-    """Return the path of geth, or skip the test."""
-    found = shutil.which("geth", path=f"{FOLDER / 'geth/bin'}{os.pathsep}{SYSTEM_PATH}")
+def geth(name: str = "geth") -> Path:
+    """Return the path of the geth version that GO lists as `name`, or skip the test."""
+    places = [str(FOLDER / name / "bin"), *[SYSTEM_PATH] * (name == "geth")]
+    found = shutil.which("geth", path=os.pathsep.join(places))
     if found is None:
-        pytest.skip("geth is not here: `python -m tests.programs geth` builds it")
+        pytest.skip(f"{name} is not here: `python -m tests.programs {name}` builds it")
     return Path(found)
 
 

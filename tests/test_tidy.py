@@ -48,7 +48,6 @@ NODE_ROOMS = {
 }
 # The benchmark is a pipeline in which data flows from lower to higher layers.
 BENCH_ROOMS = {
-    "former": 0,
     "errors": 0,
     "progress": 0,
     "workload": 1,
@@ -68,6 +67,7 @@ BENCH_ROOMS = {
     "running": 9,
     "commands": 10,
     "teaching": 11,
+    "former": 11,
     "__main__": 12,
 }
 SHOP_ROOMS = {

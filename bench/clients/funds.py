@@ -1,11 +1,18 @@
-"""Gives the users of a chain the money that their transactions need."""
+"""Gives the users of a chain the money that their transactions need.
 
-from collections.abc import Mapping, Sequence
+On a chain that belongs to somebody else, a user gets what its planned transactions can
+cost at most. The module `refund` returns what is left.
+"""
+
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from decimal import Decimal
 from pathlib import Path
 
 from chandlery.bench.clients.interface import Progress
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal
 from chandlery.bench.clients.transactions import (
+    FEE_HEADROOM,
     GAS_MARGIN,
     estimate_gas,
     nonces_of,
@@ -13,20 +20,61 @@ from chandlery.bench.clients.transactions import (
 )
 from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Call, Fees
 from chandlery.bench.clients.watcher import Watcher
-from chandlery.bench.errors import reading
+from chandlery.bench.errors import BenchError, reading
 from chandlery.common.documents import read_json
 
 FUNDS = "funds.json"
+MODEST_HEADROOM = 2
+"""The fee limit of transactions outside the load, as a multiple of the gas price."""
+HOW_TO_AFFORD = (
+    "Add funds, lower the scenario's customers or arrival rate, or name a file of "
+    'funded accounts with --accounts: [{"private_key": "0x.."}, ..]'
+)
 
 
 def account_seed(folder: Path) -> str | None:
-    """Return the seed of the users' accounts on a chain that belongs to somebody else,
-    or None on a chain that the benchmark started.
+    """Return the secret seed of the users' accounts on a chain that belongs to somebody
+    else, or None on a chain that the benchmark started.
     """
     if not (folder / FUNDS).is_file():
         return None
     with reading():
         return str(read_json(folder / FUNDS)["seed"])
+
+
+def ether(wei: int) -> str:
+    """Format an amount in ether, with at least four significant digits."""
+    amount = Decimal(wei).scaleb(-18)
+    digits = f"{amount:,.{max(1, 3 - amount.adjusted())}f}"
+    return f"{digits.rstrip('0').rstrip('.')} ether"
+
+
+def modest_fees(fees: Fees) -> Fees:
+    """Convert the fee limits of the load to those of transactions that can wait."""
+    if fees.priority_fee is None:
+        return fees
+    most = fees.max_fee // FEE_HEADROOM * MODEST_HEADROOM
+    return Fees(fees.chain_id, most, min(fees.priority_fee, most))
+
+
+async def read_numbers(
+    nodes: Nodes, node: int, method: str, addresses: Sequence[str], tag: str = "latest"
+) -> list[int]:
+    """Return each address's balance or nonce, depending on `method`."""
+    results = await nodes.batch(node, [(method, (one, tag)) for one in addresses])
+    for result in results:
+        if isinstance(result, RpcRefusal):
+            raise result
+        if not isinstance(result, str):
+            raise BenchError(f"the node answers {method} without a number")
+    return [int(result, 16) for result in results]
+
+
+async def balances_of(
+    nodes: Nodes, addresses: Sequence[str], node: int = 0
+) -> list[int]:
+    """Return the balance of each address in wei."""
+    return await read_numbers(nodes, node, "eth_getBalance", addresses)
 
 
 class Funds:
@@ -37,33 +85,62 @@ class Funds:
     ) -> None:
         self._nodes = nodes
         self._watcher = watcher
-        self._funders = funders
+        self._funders = list({one.address: one for one in funders}.values())
 
     async def provide(
         self, needs: Mapping[Account, int], fees: Fees, progress: Progress
     ) -> None:
-        """Top each account up to the wei that it needs, from the funders in turn."""
-        calls = [("eth_getBalance", (account.address, "latest")) for account in needs]
-        missing = {}
-        balances = await self._nodes.batch(0, calls)
-        for (account, need), balance in zip(needs.items(), balances, strict=True):
-            if isinstance(balance, RpcRefusal):
-                raise balance
-            if need > int(balance, 16):
-                missing[account.address_bytes] = need - int(balance, 16)
+        """Top each account up to the wei that it needs, from the funders in turn. If
+        they cannot afford all of it, nothing is sent and BenchError is raised.
+        """
+        nodes, funders = self._nodes, self._funders
+        needs = {account: wei for account, wei in needs.items() if wei}
+        balances = await balances_of(nodes, [account.address for account in needs])
+        missing = {
+            account.address_bytes: need - balance
+            for (account, need), balance in zip(needs.items(), balances, strict=True)
+            if need > balance
+        }
         if not missing:
             return
-        funders = self._funders
-        nonces = await nonces_of(self._nodes, funders)
-        # Some chains charge more than TRANSFER_GAS for a transfer to a new account.
-        first = Call(next(iter(missing)), 1, b"", TRANSFER_GAS)
-        gas = int(GAS_MARGIN * await estimate_gas(self._nodes, funders[0], first))
-        transfers = []
-        for number, (address, wei) in enumerate(missing.items()):
-            funder = number % len(funders)
+        budgets = await balances_of(nodes, [funder.address for funder in funders])
+        gas = TRANSFER_GAS
+        if any(budgets):
+            # Some chains charge more than TRANSFER_GAS for a transfer to a new account.
+            richest = funders[budgets.index(max(budgets))]
+            first = Call(next(iter(missing)), 1, b"", gas)
+            gas = int(GAS_MARGIN * await estimate_gas(nodes, richest, first))
+        shares = list(_allocate(missing, budgets, gas * fees.max_fee))
+        nonces, transfers = await nonces_of(nodes, funders), []
+        for funder, address, wei in shares:
             call = Call(address, wei, b"", gas)
             transfers.append(funders[funder].sign(fees, nonces[funder], call))
             nonces[funder] += 1
         await send_transactions(
-            self._nodes, self._watcher, transfers, "accounts funded", progress
+            nodes, self._watcher, transfers, "accounts funded", progress
         )
+
+
+def _allocate(
+    missing: Mapping[bytes, int], budgets: Sequence[int], fee: int
+) -> Iterator[tuple[int, bytes, int]]:
+    """Yield the funder's index, the recipient and the wei of each transfer. Funders
+    take turns, and one that runs out leaves the rest of a transfer to the next.
+    """
+    turns = deque((n, budget) for n, budget in enumerate(budgets) if budget > fee)
+    for address, wei in missing.items():
+        left = wei
+        while left and turns:
+            funder, budget = turns.popleft()
+            share = min(left, budget - fee)
+            yield funder, address, share
+            left, budget = left - share, budget - share - fee
+            if budget > fee:
+                turns.append((funder, budget))
+        if left:
+            # Splitting a transfer costs another fee, at most once per funder.
+            needed = sum(missing.values()) + fee * (len(missing) + len(budgets) - 1)
+            raise BenchError(
+                f"the planned transactions need up to {ether(needed)}, and the funded "
+                f"accounts hold {ether(sum(budgets))}. {HOW_TO_AFFORD}"
+            )

@@ -9,7 +9,8 @@ reaches the caller as a refusal, except that a `patient` client waits and tries 
 import asyncio
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from copy import copy
 from functools import partial
 from http import HTTPStatus
@@ -37,6 +38,7 @@ SEND = "eth_sendRawTransaction"
 BATCH_MAX = 40
 RETURNS_MAX = 10
 ANSWER_S = 10.0
+SETUP_ANSWER_S = 60.0  # the time limit of a request outside a trial
 POLL_S = 0.2
 HEIGHT_POLL_S = 0.02
 POLL_SHARE = 0.2  # the fraction of a declared rate limit that polling may use
@@ -89,6 +91,8 @@ class Nodes(Endpoints):
         self._limits = [NodeLimits(self.limits) for _ in self.urls]
         self.hits = Hits()
         self._patience_s = 0.0
+        self.answer_s: float | None = None
+        """Seconds before an unanswered request fails, or None to wait forever."""
         self.throttled_s: dict[int, float] = {}
         """The monotonic time at which each node last reported its rate limit."""
         self._client = client
@@ -275,6 +279,8 @@ class Nodes(Endpoints):
         request, calls = self._http.request, body if isinstance(body, list) else [body]
         if is_write := calls[0]["method"] == SEND:
             request = partial(request, is_write=True)
+        if self.answer_s is not None:
+            request = partial(_within, self.answer_s, request)
         limits, asked_s = self._limits[node], 0.0
         for attempt in range(1, RETURNS_MAX + 1):
             if limits.pace is not None and await limits.wait_for_turn(len(calls)):
@@ -294,6 +300,29 @@ class Nodes(Endpoints):
             if attempt > 1 and len(calls) > 1 and self._patience_s:
                 break  # The caller tries a smaller batch.
         return answer
+
+
+@asynccontextmanager
+async def connected(urls: Sequence[str], limits: Limits | None) -> AsyncIterator[Nodes]:
+    """Yield a patient client for work outside a trial. A hung node makes it fail."""
+    nodes = Nodes(urls, limits=limits).patient()
+    nodes.answer_s = SETUP_ANSWER_S
+    await nodes.open()
+    try:
+        yield nodes
+    finally:
+        await nodes.close()
+
+
+async def _within(
+    seconds: float, request: Callable[..., Awaitable[Reply]], *arguments: Any
+) -> Reply:
+    try:
+        async with asyncio.timeout(seconds):
+            return await request(*arguments)
+    except TimeoutError:
+        silence = ConnectionError(f"no answer within {seconds:g} s")
+        raise RequestFailed(silence, sent=True) from None
 
 
 def _request(number: int, method: str, params: Sequence[Any]) -> dict[str, Any]:
@@ -374,6 +403,15 @@ async def newest_height(nodes: Nodes, seen: int = 0) -> int:
     if not heights:
         raise BenchError(f"no node reports its height: {found[0]}")
     return max(seen, *heights)
+
+
+async def newest_node(nodes: Nodes) -> int:
+    """Return the first node with the highest block number. Raises BenchError."""
+    found = await asyncio.gather(*(_height(nodes, n) for n in range(len(nodes.urls))))
+    heights = [height for height in found if isinstance(height, int)]
+    if not heights:
+        raise BenchError(f"no node reports its height: {found[0]}")
+    return found.index(max(heights))
 
 
 class CatchUp:

@@ -13,6 +13,7 @@ a seed and must never hold real money. Signatures are deterministic (RFC 6979), 
 seeds give equal bytes.
 """
 
+import hmac
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -67,6 +68,14 @@ class Account:
     def derived(cls, seed: str, number: int) -> "Account":
         """Derive the account with this number from a seed."""
         return cls(keccak256(f"{seed}/{number}".encode()))
+
+    def secret_seed(self, salt: str) -> str:
+        """Return a seed that cannot be computed without this account's key."""
+        return hmac.new(self._secret, salt.encode(), "sha256").hexdigest()
+
+    def as_json(self) -> dict[str, str]:
+        """Return the account, with its private key, as a row of accounts.json."""
+        return {"address": self.address, "private_key": "0x" + self._secret.hex()}
 
     def sign(self, fees: Fees, nonce: int, call: "Call") -> Signed:
         """Sign one transaction."""

@@ -73,7 +73,7 @@ from chandlery.bench.results.machine import package_versions
 from chandlery.bench.running.preload import give_past
 from chandlery.bench.running.trial import TrialPlan, check_workload, run_trial
 from chandlery.bench.targets.launch import Running
-from chandlery.bench.targets.remote import make_launcher, with_declared
+from chandlery.bench.targets.remote import Remote, make_launcher, with_declared
 from chandlery.bench.targets.spec import (
     TargetSpec,
     components_of,
@@ -494,7 +494,7 @@ class Campaign:
             worlds.add(state.spec.world)
             self._say_pace(f"{state.spec.name}, trying the workload", self._left_s())
             try:
-                async with self._up(state) as running:
+                async with self._up(state, self._scenario) as running:
                     folder = self._folder.target(state.spec.name)
                     await check_workload(self._plan(self._scenario, 0, running, folder))
                 self._checked.add(state.spec.world)
@@ -569,7 +569,7 @@ class Campaign:
             # Do not search again. Earlier trials derived their rates from the maximum
             # throughput, so that value must not change.
             return
-        if rate_after(self._scenario, state.probes) is None:
+        if (rate := rate_after(self._scenario, state.probes)) is None:
             self._finish_sweep(state)
             return
         # Wait for any background package installation to finish. It would otherwise
@@ -577,7 +577,7 @@ class Campaign:
         await self._let_install()
         self._say_pace(f"{state.spec.name}, load sweep", self._left_s())
         try:
-            async with self._up(state) as running:
+            async with self._up(state, probe_scenario(self._scenario, rate)) as running:
                 await self._sweep(state, running)
         except (BenchError, OSError) as error:
             await self._handle_failure(state, error)
@@ -655,7 +655,7 @@ class Campaign:
         if state.spec.kind == "validators" and "pyevm" not in state.spec.options:
             await self._let_install()
         began_s = time.monotonic()
-        async with self._up(state, scenario.faults) as running:
+        async with self._up(state, scenario, scenario.faults) as running:
             if scenario.past_orders and not state.spec.is_remote:
                 await give_past(running, scenario, self._terminal)
             state.last_trial += 1
@@ -706,9 +706,9 @@ class Campaign:
 
     @asynccontextmanager
     async def _up(
-        self, state: TargetState, faults: Sequence[Fault] = ()
+        self, state: TargetState, load: Scenario, faults: Sequence[Fault] = ()
     ) -> AsyncIterator[Running]:
-        """Start a target with support for injecting `faults`; stop it on exit."""
+        """Start a target for `load` and for injecting `faults`; stop it on exit."""
         log_folder: Path = self._folder.target(state.spec.name)
         kinds = {fault.kind for fault in faults}
         # Decide from the whole scenario whether network faults are needed. All trials
@@ -724,6 +724,8 @@ class Campaign:
             if self.cluster is not None and not spec.is_remote
             else make_launcher(declared, log_folder, kinds, cuts_links, sites, cores)
         )
+        if isinstance(launcher, Remote):
+            launcher.expect(load, self._terminal)
         self._terminal("starting")
         self._setups.clear()
         self._started = state.spec.name

@@ -109,7 +109,7 @@ async def run_trial(plan: TrialPlan) -> None:
     session = Session(
         plan.running, plan.scenario, plan.folder, plan.progress, plan.workload
     )
-    async with session.connected():
+    async with plan.running.around_trial(plan.scenario), session.connected():
         try:
             await _measure(plan, session)
         except asyncio.CancelledError:

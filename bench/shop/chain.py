@@ -33,6 +33,7 @@ from chandlery.bench.shop.data import (
     sealed_address,
     setup_of,
 )
+from chandlery.bench.shop.funds import PLACE_GAS, purses
 from chandlery.bench.workload.declared import Limits
 from chandlery.bench.workload.schedule import Session
 from chandlery.bench.workload.shop import SHOP
@@ -141,14 +142,19 @@ class ChainAdapter(ChainWorkloadAdapter):
         seed = self.seed or self._shop.address + plan[0].steps[0].reference
         wallets = await self.open_wallets(seed, customers)
         self._accounts = wallets.numbers
-        purses = dict.fromkeys(wallets.accounts, PURSE_WEI)
-        await client.funds.provide(purses, self.fees, progress)
         chain = Chain(client.every, client.watcher, self._shop)
+        # An order can only be estimated once its customer has money and an address.
+        self._shop.gas["place"] = PLACE_GAS
+        profile = self._shop.profile_call(sealed_address(0, 0))
+        await _estimate(chain, "set_profile", wallets.accounts[0], profile)
+        await self._fund(plan, progress)
         await set_profiles(chain, wallets, progress)
         order = first_order(plan)
         if order is not None:
             buyer = wallets.accounts[order[0].customer]
             await estimate_place(chain, buyer, self._shop.call_of(*order))
+        if self.seed is not None and self._shop.gas["place"] > PLACE_GAS:
+            await self._fund(plan, progress)
         progress("signing the planned orders")
         wallets.sign_plan(plan, SHOP.writes, self._shop.call_of)
         client.forget_setup()
@@ -158,6 +164,15 @@ class ChainAdapter(ChainWorkloadAdapter):
             "signing_cpu_s": wallets.signing_cpu_s,
             "gas_limit_of_an_order": float(self._shop.gas["place"]),
         }
+
+    async def _fund(self, plan: Sequence[Session], progress: Progress) -> None:
+        """Fund the customers. On the user's chain, they get only what they can need."""
+        accounts = self.client.wallets.accounts
+        needs = [PURSE_WEI] * len(accounts)
+        if self.seed is not None:
+            needs = purses(self._shop, plan, len(accounts), self.fees)
+        by_account = dict(zip(accounts, needs, strict=True))
+        await self.client.funds.provide(by_account, self.fees, progress)
 
     async def audit(self) -> Audit:
         """Compare all nodes at one block height. Then read the orders, money and stock
@@ -205,8 +220,8 @@ async def fund(
     progress: Progress,
 ) -> None:
     """Send money to every customer, from the funded accounts in turn."""
-    purses = dict.fromkeys(wallets.accounts, PURSE_WEI)
-    await Funds(chain.nodes, chain.watcher, funders).provide(purses, fees, progress)
+    needs = dict.fromkeys(wallets.accounts, PURSE_WEI)
+    await Funds(chain.nodes, chain.watcher, funders).provide(needs, fees, progress)
 
 
 async def set_profiles(chain: Chain, wallets: Wallets, progress: Progress) -> None:

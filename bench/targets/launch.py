@@ -27,8 +27,8 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -62,6 +62,7 @@ from chandlery.bench.workload.fault_kinds import (
     kinds_requiring,
     kinds_using,
 )
+from chandlery.bench.workload.scenario import Scenario
 from chandlery.common.documents import Unreadable, parse_json, read_json
 from chandlery.common.endpoints import VARIABLE
 from chandlery.common.installed import PYTHON_MODULE
@@ -99,7 +100,8 @@ class Running:
 
     `folder` holds the files that its clients need, such as credentials. `equipment`
     holds the fault-injection tools. `distances` emulates the delays between its
-    geographic sites.
+    geographic sites. Each trial runs within `around_trial`, which checks and returns
+    the funds on a chain that belongs to the user.
     """
 
     name: str
@@ -107,6 +109,9 @@ class Running:
     folder: Path
     equipment: Equipment = field(default_factory=Equipment)
     distances: "Distances | None" = None
+    around_trial: Callable[[Scenario], AbstractAsyncContextManager[None]] = (
+        lambda scenario: nullcontext()
+    )
 
 
 class Launcher:

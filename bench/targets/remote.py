@@ -6,35 +6,37 @@ CPU time is not measured, and only a scenario's shell commands can inject faults
 chain's validator set is taken from the scenario or the descriptor, or else read from
 the chain.
 
-On a chain, every trial deploys a new shop. Funds come from the first available source:
-the file that the user names, the file next to the descriptor, or the ten standard
-accounts of development chains (anvil, Hardhat, `chandlery dev`). If those ten accounts
-are empty, as with geth --dev, the node is asked to fund them from an account that it
-manages. That happens only on development chain ids, so no real money is spent.
+On a chain, every trial deploys a new shop, unless the run has another workload. Funds
+come from the first available source: the file that the user names, the file next to the
+descriptor, or the ten standard accounts of development chains (anvil, Hardhat,
+`chandlery dev`). The module `funds` checks and returns them.
 """
 
-import asyncio
-import json
 import os
 import shutil
 import tempfile
-import time
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from chandlery.bench.clients.budget import assumed_costs
 from chandlery.bench.clients.http import RequestFailed
-from chandlery.bench.clients.nodes import Nodes, RpcRefusal
-from chandlery.bench.clients.transactions import PURSE_WEI, read_funders
+from chandlery.bench.clients.nodes import Nodes, RpcRefusal, connected
+from chandlery.bench.clients.transactions import read_funders
+from chandlery.bench.clients.wallets import Account
 from chandlery.bench.errors import BenchError
+from chandlery.bench.progress import Terminal
 from chandlery.bench.results.descriptor import (
     ChainFacts,
     Descriptor,
     Endpoint,
     load_descriptor,
 )
+from chandlery.bench.shop.factory import shop_address
+from chandlery.bench.shop.funds import shop_costs
+from chandlery.bench.targets.funds import UserFunds
 from chandlery.bench.targets.launch import (
     ACCOUNTS,
     SHOP,
@@ -47,7 +49,7 @@ from chandlery.bench.targets.launch import (
 from chandlery.bench.targets.service import RemoteService
 from chandlery.bench.targets.spec import TargetSpec
 from chandlery.bench.workload.declared import BFT, NO_LIMITS, Consensus, Limits
-from chandlery.bench.workload.scenario import External
+from chandlery.bench.workload.scenario import External, Scenario
 from chandlery.common.showing import shown_url
 
 if TYPE_CHECKING:
@@ -59,14 +61,6 @@ DURABILITY_BY_URL = (
 )
 DEVELOPMENT_MNEMONIC = "test test test test test test test test test test test junk"
 DEVELOPMENT_ACCOUNTS = 10
-# Chain ids of development chains: 1337 is geth --dev, and 31337 is anvil, Hardhat and
-# `chandlery dev`.
-DEVELOPMENT_CHAINS = (1337, 31337)
-# Wei to send to each of the ten standard development accounts. The node's own account
-# can afford all ten transfers.
-GIFT_WEI = 900 * 10**18
-PAID_TIMEOUT_S = 30.0
-POLL_S = 0.1
 DEPLOY_TIMEOUT_S = 600.0  # allows for slow blocks and rate limits
 VALIDATOR_QUERIES = (
     ("qbft_getValidatorsByBlockNumber", ("latest",), BFT),  # chandlery and Besu
@@ -87,6 +81,15 @@ class Remote:
         self._spec = spec
         self._log_folder = log_folder
         self._folder = Path(tempfile.mkdtemp(prefix="chandlery-remote-"))
+        self._scenario: Scenario | None = None
+        self._terminal = Terminal()
+        self._funds: UserFunds | None = None
+
+    def expect(self, scenario: Scenario, terminal: Terminal) -> None:
+        """Name the first load, so that `start` can check the funds for it, and the
+        terminal that shows what is spent.
+        """
+        self._scenario, self._terminal = scenario, terminal
 
     async def start(self) -> Running:
         """Check the target and, on a chain, deploy a shop. Raises TargetError."""
@@ -118,43 +121,52 @@ class Remote:
         self, descriptor: Descriptor, declared: External, beside: Path | None
     ) -> Running:
         url, limits = descriptor.endpoints[0].url, declared.limits or descriptor.limits
-        accounts = await funded_accounts_file(
-            url, self._spec.accounts, beside, self._folder, limits
-        )
-        shutil.copyfile(accounts, self._folder / ACCOUNTS)
-        (self._folder / ACCOUNTS).chmod(0o600)
         consensus = declared.consensus or descriptor.consensus
         consensus = consensus or await read_consensus(url, limits)
         descriptor = replace(descriptor, consensus=consensus, limits=limits)
         described = await with_client_versions(descriptor)
-        options = (
-            f"--calls-per-s={(limits or NO_LIMITS).calls_per_s or 0}",
-            f"--pending-max={(limits or NO_LIMITS).pending_per_account or 0}",
+        funds = self._funds = self._user_funds(descriptor, beside)
+        await funds.open(self._scenario, self._folder)
+        if self._spec.application is None:
+            options = (
+                f"--calls-per-s={(limits or NO_LIMITS).calls_per_s or 0}",
+                f"--pending-max={(limits or NO_LIMITS).pending_per_account or 0}",
+            )
+            files = self._folder / ACCOUNTS, self._folder / SHOP, self._log_folder
+            await deploy_shop(url, *files, options, DEPLOY_TIMEOUT_S)
+            funds.note_shop(shop_address(self._folder))
+        name = self._spec.name
+        return Running(name, described, self._folder, around_trial=funds.trial)
+
+    def _user_funds(self, descriptor: Descriptor, beside: Path | None) -> UserFunds:
+        named, scenario = accounts_for(self._spec.accounts, beside), self._scenario
+        accounts = named or [
+            Account(bytes.fromhex(row["private_key"][2:]))
+            for row in development_accounts()
+        ]
+        if self._spec.application is None:
+            costs = shop_costs(scenario.quantity_max if scenario else 1)
+        else:
+            costs = assumed_costs(scenario)
+        urls = [endpoint.url for endpoint in descriptor.endpoints]
+        return UserFunds(
+            urls, descriptor.limits, accounts, costs, self._terminal, named is None
         )
-        files = self._folder / ACCOUNTS, self._folder / SHOP, self._log_folder
-        await deploy_shop(url, *files, options, DEPLOY_TIMEOUT_S)
-        return Running(self._spec.name, described, self._folder)
 
     async def stop(self) -> None:
-        """Delete the local temporary files. The remote target keeps running."""
-        shutil.rmtree(self._folder, ignore_errors=True)
-
-
-@asynccontextmanager
-async def _connected(
-    urls: Sequence[str], limits: Limits | None
-) -> AsyncIterator[Nodes]:
-    nodes = Nodes(urls, limits=limits).patient()
-    await nodes.open()
-    try:
-        yield nodes
-    finally:
-        await nodes.close()
+        """Return the user's funds, and delete the local temporary files. The remote
+        target keeps running.
+        """
+        try:
+            if self._funds is not None:
+                await self._funds.close()
+        finally:
+            shutil.rmtree(self._folder, ignore_errors=True)
 
 
 async def read_consensus(url: str, limits: Limits | None = None) -> Consensus | None:
     """Ask a node for the chain's validators. Return None if it does not name any."""
-    async with _connected([url], limits) as nodes:
+    async with connected([url], limits) as nodes:
         for method, params, protocol in VALIDATOR_QUERIES:
             # Proxies refuse an unknown method in many ways, including HTTP errors.
             with suppress(RpcRefusal, RequestFailed):
@@ -170,7 +182,7 @@ async def describe_endpoints(
     """Build a descriptor from a chain's URLs. Raises TargetError if a node does not
     respond or belongs to another chain.
     """
-    async with _connected(urls, limits) as nodes:
+    async with connected(urls, limits) as nodes:
         facts = [await _facts_of(nodes, number) for number in range(len(urls))]
     for url, found in zip(urls, facts, strict=True):
         if found != facts[0]:
@@ -242,43 +254,13 @@ def make_launcher(
     return Launcher(spec, log_folder, None, faults, has_cgroups, sites, cores)
 
 
-# Funding a shop
-
-
-async def funded_accounts_file(
-    url: str,
-    named: str,
-    beside: Path | None,
-    folder: Path,
-    limits: Limits | None = None,
-) -> Path:
-    """Return the path of a file with at least two funded accounts, or raise
-    TargetError.
-
-    The first choice is `named`, the path that the user gave ("" if none). The second
-    choice is `beside`, the accounts file next to the target's descriptor. If neither is
-    available, the standard development accounts are written to a file in `folder`.
+def accounts_for(named: str, beside: Path | None) -> list[Account] | None:
+    """Return the accounts in the file that the user named, or else in the file next to
+    the target's descriptor. Return None if there is neither.
     """
-    path = Path(named) if named else beside
-    is_development = path is None or not (path.is_file() or named)
-    if path is None or is_development:
-        path = folder / "development.json"
-        path.write_text(json.dumps(development_accounts()))
-    addresses = [account.address for account in read_funders(path)]
-    try:
-        async with _connected([url], limits) as nodes:
-            if is_development and not await _have_money(nodes, addresses):
-                await _ask_the_node(nodes, addresses)
-            has_money = len(addresses) > 1 and await _have_money(nodes, addresses)
-    except BenchError as error:
-        raise TargetError(f"{shown_url(url)} reports no balances: {error}") from None
-    if not has_money:
-        raise TargetError(
-            f"{shown_url(url)}: the accounts of {path.name} have no money there (two "
-            "at least are needed, a shop's owner and a giver); name a file of funded "
-            'ones with --accounts: [{"private_key": "0x.."}, ..]'
-        )
-    return path
+    if named:
+        return read_funders(Path(named))
+    return read_funders(beside) if beside is not None and beside.is_file() else None
 
 
 def development_accounts() -> list[dict[str, str]]:
@@ -293,36 +275,3 @@ def development_accounts() -> list[dict[str, str]]:
         key = "0x" + bytes(account.key).hex()
         rows.append({"address": account.address, "private_key": key})
     return rows
-
-
-async def _have_money(nodes: Nodes, addresses: list[str]) -> bool:
-    calls: list[tuple[str, tuple[Any, ...]]] = [
-        ("eth_getBalance", (address, "latest")) for address in addresses
-    ]
-    balances = await nodes.batch(0, calls)
-    for balance in balances:
-        if isinstance(balance, RpcRefusal):
-            raise balance
-    return all(int(balance, 16) >= PURSE_WEI for balance in balances)
-
-
-async def _ask_the_node(nodes: Nodes, addresses: list[str]) -> None:
-    """On a development chain, fund `addresses` from an account that the node manages. A
-    refusal is ignored, because the caller checks the balances afterwards.
-    """
-    if int(await nodes.anywhere("eth_chainId"), 16) not in DEVELOPMENT_CHAINS:
-        return
-    with suppress(RpcRefusal):
-        for own in (await nodes.anywhere("eth_accounts"))[:1]:
-            for address in addresses:
-                gift = {"from": own, "to": address, "value": hex(GIFT_WEI)}
-                await nodes.anywhere("eth_sendTransaction", gift)
-            await _until_paid(nodes, addresses)
-
-
-async def _until_paid(nodes: Nodes, addresses: list[str]) -> None:
-    end_s = time.monotonic() + PAID_TIMEOUT_S
-    while time.monotonic() < end_s:
-        if await _have_money(nodes, addresses):
-            return
-        await asyncio.sleep(POLL_S)

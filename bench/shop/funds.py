@@ -1,0 +1,123 @@
+"""What the shop costs on a chain that belongs to somebody else, and how its customers
+get their payments back: they cancel their orders and withdraw the credit.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from chandlery.bench.clients.budget import Cost, Costs
+from chandlery.bench.clients.funds import MODEST_HEADROOM, balances_of
+from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.clients.refund import Calls
+from chandlery.bench.clients.transactions import GAS_MARGIN, estimate_gas
+from chandlery.bench.clients.wallets import Account, Call, Fees
+from chandlery.bench.shop.contract import ORDERS_A_PAGE, Shop, status_word
+from chandlery.bench.workload.schedule import Session
+from chandlery.shop_contract.artifact import encode_call
+from chandlery.shop_contract.rules import default_catalogue
+
+# Gas limits, until the chain has been asked. They exceed the figures in the contract's
+# gas.json, because the first call of each kind writes more empty storage slots.
+DEPLOY_GAS = 15_000_000
+PLACE_GAS, PROFILE_GAS = 180_000, 70_000
+CANCEL_GAS, WITHDRAW_GAS = 120_000, 60_000
+
+
+def shop_costs(quantity_max: int) -> Costs:
+    """Return the shop's costs, for mean quantities of the most expensive design."""
+    price = max(sku.price for sku in default_catalogue().skus.values())
+    order = Cost(PLACE_GAS, price * (1 + quantity_max) // 2, CANCEL_GAS)
+    writes = {"place_order": order, "change_address": Cost(PROFILE_GAS)}
+    return Costs(DEPLOY_GAS, Cost(PROFILE_GAS, 0, WITHDRAW_GAS), writes)
+
+
+def purses(
+    shop: Shop, plan: Sequence[Session], customers: int, fees: Fees
+) -> list[int]:
+    """Return the wei that each customer needs for an address and its planned writes."""
+    address = Cost(shop.gas["set_profile"])
+    needs = [replace(address, release_gas=WITHDRAW_GAS).wei(fees)] * customers
+    per_order = Cost(shop.gas["place"], 0, CANCEL_GAS).wei(fees)
+    for session in plan:
+        for step in session.steps:
+            if step.operation == "place_order":
+                total = shop.designs[step.design].price * step.quantity
+                needs[session.customer] += per_order + total
+            elif step.operation == "change_address":
+                needs[session.customer] += address.wei(fees)
+    return needs
+
+
+class ShopEscrow:
+    """The payments that a shop holds for its customers' open orders."""
+
+    def __init__(self, address: str) -> None:
+        self._shop = Shop(address)
+        self._to = bytes.fromhex(address[2:])
+        self._first_open = 1
+
+    async def held(self, nodes: Nodes) -> int:
+        """Return the contract's balance."""
+        [balance] = await balances_of(nodes, [self._shop.address])
+        return balance
+
+    async def release_calls(
+        self, nodes: Nodes, accounts: Sequence[Account], fees: Fees
+    ) -> Calls:
+        """Return the cancellations worth their fee, or else the withdrawals."""
+        if not await self.held(nodes):
+            return {}
+        # A call uses about half of its gas limit, at a price below the fee limit.
+        price = fees.max_fee // (1 if fees.priority_fee is None else MODEST_HEADROOM)
+        buyers = {account.address: account for account in accounts}
+        calls: Calls = {}
+        for number, order in await self._open_orders(nodes):
+            buyer = buyers.get(order["buyer"].lower())
+            if buyer is not None and order["total"] > CANCEL_GAS // 2 * price:
+                call = Call(self._to, 0, encode_call("cancel", number), CANCEL_GAS)
+                calls.setdefault(buyer, []).append(call)
+        if not calls:
+            keys = [(account.address_bytes,) for account in accounts]
+            credits = await self._read(nodes, "owed", keys)
+            for account, wei in zip(accounts, credits, strict=True):
+                if wei > WITHDRAW_GAS // 2 * price:
+                    data = encode_call("withdraw", account.address_bytes)
+                    calls[account] = [Call(self._to, 0, data, WITHDRAW_GAS)]
+        return await _with_enough_gas(nodes, calls) if calls else {}
+
+    async def _open_orders(self, nodes: Nodes) -> list[tuple[int, Mapping[str, Any]]]:
+        """Return the paid orders with their ids. Closed ones are read only once."""
+        [count] = await self._read(nodes, "order_count", [()])
+        firsts = range(self._first_open, count + 1, ORDERS_A_PAGE)
+        found = []
+        for first in firsts:
+            [page] = await self._read(nodes, "orders", [(first, ORDERS_A_PAGE)])
+            found += _paid(page, first)
+        self._first_open = found[0][0] if found else count + 1
+        return found
+
+    async def _read(
+        self, nodes: Nodes, function: str, arguments: Sequence[tuple[Any, ...]]
+    ) -> list[Any]:
+        views = [self._shop.view(function, *each) for each in arguments]
+        results = await nodes.batch(0, views)
+        for result in results:
+            if isinstance(result, RpcRefusal):
+                raise result
+        return [self._shop.read(function, result) for result in results]
+
+
+def _paid(
+    page: Sequence[Mapping[str, Any]], first: int
+) -> Iterator[tuple[int, Mapping[str, Any]]]:
+    for number, order in enumerate(page, first):
+        if status_word(order["status"]) == "paid":
+            yield number, order
+
+
+async def _with_enough_gas(nodes: Nodes, calls: Calls) -> Calls:
+    """Raise the gas limits of calls of one kind on a chain that charges more."""
+    account, (first, *_) = next(iter(calls.items()))
+    gas = max(first.gas, int(GAS_MARGIN * await estimate_gas(nodes, account, first)))
+    return {one: [replace(call, gas=gas) for call in own] for one, own in calls.items()}

@@ -1,0 +1,175 @@
+"""Tests of funding and refunding, against a fake chain with a transaction pool."""
+
+from typing import Any, cast
+
+import pytest
+import rlp
+from eth_account import Account as EthAccount
+
+from chandlery.bench.clients import funds, refund
+from chandlery.bench.clients.funds import Funds, ether
+from chandlery.bench.clients.http import Reply
+from chandlery.bench.clients.nodes import Nodes
+from chandlery.bench.clients.refund import Refund, Refunded, used_accounts
+from chandlery.bench.clients.wallets import TRANSFER_GAS, Account, Call, Fees, Signed
+from chandlery.bench.errors import BenchError
+
+FEES = Fees(1, 1, None)
+FEE = TRANSFER_GAS
+USERS = [Account.derived("seed", number) for number in range(24)]
+FUNDERS = [Account.derived("funders", number) for number in range(3)]
+ELSEWHERE = b"\x11" * 20
+
+
+class FakeChain:
+    """A chain before London. Each request first makes a block with at most one
+    transaction of each account.
+    """
+
+    def __init__(self, balances: dict[Account, int]) -> None:
+        self.balances = {account.address: wei for account, wei in balances.items()}
+        self.nonces: dict[str, int] = {}
+        self.pool: dict[tuple[str, int], tuple[int, str, int]] = {}
+        self.is_halted = False
+        self.price = 1
+        self.nodes = Nodes(["http://node"])
+        self.nodes._http = cast("Any", self)
+
+    def add(self, raw: str) -> None:
+        nonce, price, _, to, value, *_ = rlp.decode(bytes.fromhex(raw[2:]))
+        key = EthAccount.recover_transaction(raw).lower(), int.from_bytes(nonce)
+        if key not in self.pool or self.pool[key][0] < int.from_bytes(price):
+            self.pool[key] = (
+                int.from_bytes(price),
+                "0x" + to.hex(),
+                int.from_bytes(value),
+            )
+
+    def mine(self) -> None:
+        for key in [key for key in self.pool if key[1] == self.nonces.get(key[0], 0)]:
+            (sender, nonce), (price, to, value) = key, self.pool[key]
+            if price >= self.price and self.balances[sender] >= value + FEE * price:
+                del self.pool[key]
+                self.balances[sender] -= value + FEE * price
+                self.balances[to] = self.balances.get(to, 0) + value
+                self.nonces[sender] = nonce + 1
+
+    async def request(
+        self, _: str, __: str, body: Any, is_write: bool = False
+    ) -> Reply:
+        if not self.is_halted:
+            self.mine()
+        answers = [
+            {"id": call["id"], "result": self._answer(call["method"], *call["params"])}
+            for call in (body if isinstance(body, list) else [body])
+        ]
+        return Reply(200, answers if isinstance(body, list) else answers[0], {})
+
+    def _answer(self, method: str, first: Any = "", tag: Any = "") -> Any:
+        if method == "eth_sendRawTransaction":
+            return self.add(first)
+        if method == "eth_getBalance":
+            return hex(self.balances.get(first, 0))
+        if method == "eth_getTransactionCount":
+            nonce = self.nonces.get(first, 0)
+            while tag == "pending" and (first, nonce) in self.pool:
+                nonce += 1
+            return hex(nonce)
+        numbers = {"eth_chainId": 1, "eth_gasPrice": self.price, "eth_estimateGas": FEE}
+        return hex(numbers[method]) if method in numbers else {}
+
+    def spend(self, account: Account, nonce: int, wei: int) -> None:
+        self.add(account.sign(FEES, nonce, Call(ELSEWHERE, wei, b"", FEE)).raw)
+
+    async def refund(self, *before: int) -> Refunded:
+        funders = {one.address: wei for one, wei in zip(FUNDERS, before, strict=False)}
+        accounts = await used_accounts(self.nodes, "seed", 3)
+        return await Refund(self.nodes, funders, lambda text: None).run(accounts, None)
+
+
+@pytest.fixture(autouse=True)
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(refund, "POLL_S", 0)
+    monkeypatch.setattr(refund, "STILL_S", 0)
+
+
+async def provided(
+    chain: FakeChain, needs: dict[Account, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def send(_: Nodes, __: Any, transfers: list[Signed], *more: Any) -> None:
+        for transfer in transfers:
+            chain.add(transfer.raw)
+            chain.mine()
+
+    monkeypatch.setattr(funds, "send_transactions", send)
+    source = Funds(chain.nodes, cast("Any", None), FUNDERS)
+    await source.provide(needs, FEES, lambda text: None)
+
+
+async def test_unequal_funders_together_top_up_every_account(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    chain = FakeChain({FUNDERS[1]: 10**6, FUNDERS[2]: 4 * 10**6, USERS[0]: 10**6})
+    needs = dict.fromkeys(USERS[:3], 1_800_000)
+    await provided(chain, needs, monkeypatch)
+    assert {user: chain.balances[user.address] for user in needs} == needs
+
+
+async def test_funders_that_cannot_pay_everything_pay_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    chain = FakeChain({FUNDERS[0]: 10**18})
+    with pytest.raises(BenchError, match=r"up to 1\.5 ether.* hold 1 ether"):
+        await provided(chain, dict.fromkeys(USERS[:3], 10**18 // 2), monkeypatch)
+    assert chain.balances == {FUNDERS[0].address: 10**18}
+
+
+async def test_each_funder_gets_back_what_it_gave() -> None:
+    chain = FakeChain(dict.fromkeys(USERS, 10**6 + FEE))
+    assert await chain.refund(14 * 10**6, 10**7) == Refunded(24 * 10**6, 0, 0, "")
+    assert [chain.balances[one.address] for one in FUNDERS[:2]] == [14 * 10**6, 10**7]
+
+
+async def test_pending_and_queued_transactions_do_not_strand_money() -> None:
+    chain = FakeChain(dict.fromkeys(USERS[:2], 10**6))
+    for nonce in range(8):
+        chain.spend(USERS[0], nonce, 1000)
+    chain.spend(USERS[1], 1, 1000)  # It waits for nonce 0, which the refund uses.
+    returned = 2 * 10**6 - 8 * (1000 + FEE) - 2 * FEE
+    assert await chain.refund(0) == Refunded(returned, 0, 0, "")
+
+
+async def test_a_transaction_stuck_at_an_old_price_is_replaced() -> None:
+    chain = FakeChain({USERS[0]: 10**6})
+    chain.price = 2
+    chain.spend(USERS[0], 0, 1000)
+    assert await chain.refund(0) == Refunded(10**6 - 2 * FEE, 0, 0, "")
+
+
+async def test_a_halted_chain_is_reported_and_the_refund_can_be_repeated() -> None:
+    chain = FakeChain({USERS[0]: 10**6})
+    chain.is_halted = True
+    first = await chain.refund(0)
+    assert (first.returned, first.in_accounts) == (0, 10**6)
+    assert "no transaction was included" in first.problem
+    chain.is_halted = False
+    assert (await chain.refund(0)).problem == ""
+    assert chain.balances[FUNDERS[0].address] == 10**6 - FEE
+
+
+def test_a_seed_depends_on_the_key_and_the_salt() -> None:
+    seeds = {funder.secret_seed(salt) for funder in FUNDERS for salt in "ab"}
+    assert len(seeds) == 6
+
+
+@pytest.mark.parametrize(
+    ("wei", "text"),
+    [
+        (0, "0"),
+        (1, "0.000000000000000001"),
+        (12_345 * 10**12, "0.01234"),
+        (10**21, "1,000"),
+    ],
+)
+def test_amounts_are_shown_in_ether(wei: int, text: str) -> None:
+    assert ether(wei) == f"{text} ether"
