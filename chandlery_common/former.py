@@ -5,10 +5,11 @@ The old and the new path give the same module object, so changes to its attribut
 visible under both.
 
 `former.txt` in this directory lists the renames, one per line, as `old.module
-new.module` or `old.module:Old new.module:New`. `python -m tests.released_names`
-generates that file, and `tests/test_released_names.py` checks that every name from an
-older release can be imported. Code that has no current equivalent is kept in the
-`former.py` of its package.
+new.module` or `old.module:Old new.module:New`. A renamed method or attribute is listed
+under its class's current name, as `module:Class.old module:Class.new`.
+`python -m tests.released_names` generates that file, and `tests/test_released_names.py`
+checks that every name from an older release can be imported. Code that has no current
+equivalent is kept in the `former.py` of its package.
 
 The import hook in `chandlery.released` calls this module. The hook handles an old
 top-level name such as `node` only if no other installed package has that name.
@@ -16,6 +17,7 @@ top-level name such as `node` only if no other installed package has that name.
 
 import sys
 from collections.abc import Mapping, Sequence
+from functools import wraps
 from importlib import import_module
 from importlib.abc import InspectLoader
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -27,6 +29,8 @@ from typing import Any
 from chandlery.released import TODAY
 
 Names = Mapping[str, str]
+Members = dict[str, str]
+"""Maps `Class.old_name` to the member's current name."""
 TABLE = Path(__file__).with_name("former.txt")
 
 
@@ -41,10 +45,15 @@ class Table:
         """Maps each old module path to a dict from its old attribute names to their
         current locations ("module:name").
         """
+        self.members: dict[str, Members] = {}
+        """Maps each current module to the renamed members of its classes."""
         for row in text.splitlines():
             old, new = row.split()
             module, _, name = old.partition(":")
-            if name:
+            if "." in name:
+                renamed = self.members.setdefault(present(module), {})
+                renamed[name] = new.rpartition(".")[2]
+            elif name:
                 self.names.setdefault(module, {})[name] = present(new)
             else:
                 self.paths[module] = present(new)
@@ -120,7 +129,8 @@ def spec_with_former_names(
     """
     names = table.additions.get(fullname, {})
     was_package = released(fullname) in table.packages
-    spec = PathFinder.find_spec(fullname, path) if names or was_package else None
+    has_aliases = names or was_package or fullname in table.members
+    spec = PathFinder.find_spec(fullname, path) if has_aliases else None
     if spec and isinstance(spec.loader, SourceFileLoader):
         spec.loader = _WithFormerNames(spec.loader, names)
         if spec.submodule_search_locations is None and was_package:
@@ -152,6 +162,43 @@ class _WithFormerNames(SourceFileLoader):
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
         _answer_for(module, self._names)
+        for old, new in table.members.get(self.name, {}).items():
+            owner, _, name = old.partition(".")
+            _alias_member(getattr(module, owner), name, new)
+
+
+def _alias_member(owner: Any, old: str, new: str) -> None:
+    """Give a class's member its former name too, and accept a dataclass field's former
+    name as a keyword of the constructor.
+    """
+    setattr(owner, old, _MemberAlias(new))
+    if new not in getattr(owner, "__dataclass_fields__", ()):
+        return
+    initialize = owner.__init__
+
+    @wraps(initialize)
+    def initialize_with_former_keyword(*positional: Any, **keywords: Any) -> None:
+        if old in keywords:
+            keywords[new] = keywords.pop(old)
+        initialize(*positional, **keywords)
+
+    owner.__init__ = initialize_with_former_keyword
+
+
+class _MemberAlias:
+    """A descriptor that forwards a member's former name to its current name."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        return getattr(owner if instance is None else instance, self._name)
+
+    def __set__(self, instance: object, value: object) -> None:
+        setattr(instance, self._name, value)
+
+    def __delete__(self, instance: object) -> None:
+        delattr(instance, self._name)
 
 
 class _Moved(InspectLoader):

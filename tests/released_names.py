@@ -167,6 +167,15 @@ def rows_of(
             yield f"{module}:{name}", " ".join(found)
 
 
+def member_rows(row: str, now: str, tree: Tree) -> list[str]:
+    """Return the row of a renamed member, following its class to the current module."""
+    module, _, member = row.partition(":")
+    owner = member.partition(".")[0]
+    stayed = owner in tree.defined.get(module, ())
+    homes = [module] if stayed else tree.find(owner, module)
+    return [f"{home}:{member} {home}:{now.partition(':')[2]}" for home in homes]
+
+
 def main(*commits: str) -> None:
     listed = {
         module: set(names)
@@ -182,11 +191,11 @@ def main(*commits: str) -> None:
 
     old = dict(map(str.split, TABLE.read_text().splitlines()))
     tree, table, troubles = Tree(listed, old), [], []
-    table += [
-        f"{row} {now}"
-        for row, now in old.items()
-        if not is_listed(row) and (tree.has(now) if ":" in now else now in tree.defined)
-    ]
+    for row, now in old.items():
+        if "." in row.partition(":")[2]:
+            table += member_rows(row, now, tree)
+        elif not is_listed(row) and tree.has(now):
+            table.append(f"{row} {now}")
     for module, names in sorted(listed.items()):
         rows = list(rows_of(module, names, tree, old))
         if names and len([row for row, now in rows if not now]) == len(names):

@@ -6,14 +6,19 @@ resolves moved modules. A name may leave the list only if its feature is gone an
 document, message or example ever showed it.
 """
 
+import re
+from functools import cache
 from importlib import import_module
+from inspect import getsource
 from pathlib import Path
 
 import pytest
 
+from chandlery.common.former import table
 from tests.released_names import PACKAGES
 
 RELEASED = Path(__file__).with_name("released_names.txt").read_text().splitlines()
+source = cache(getsource)
 
 
 @pytest.mark.parametrize("room", PACKAGES)
@@ -30,4 +35,15 @@ def test_a_released_name_still_imports_from_where_it_was(room: str) -> None:
                     continue
                 raise
             missing += [f"{path}.{name}" for name in names if not hasattr(module, name)]
+    assert not missing
+
+
+def test_every_member_alias_leads_to_an_existing_member():
+    missing = []
+    for path, members in table.members.items():
+        for old, new in members.items():
+            owner = getattr(import_module(path), old.partition(".")[0])
+            # Instance attributes exist only in the source of the class.
+            if not hasattr(owner, new) and not re.search(rf"\b{new}\b", source(owner)):
+                missing.append(f"{path}:{old}")
     assert not missing

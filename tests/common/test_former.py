@@ -4,6 +4,7 @@ import runpy
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import asdict, replace
 from importlib import import_module, invalidate_caches
 from pathlib import Path
 
@@ -18,6 +19,8 @@ shop_that_moved.adapters.http shop_that_moved.clients.http
 shop_that_moved.adapters.trial shop_that_moved.run
 shop_that_moved.adapters.trial:start shop_that_moved.run:begin
 shop_that_moved.clients.http:BOUND shop_that_moved.run:LIMIT
+shop_that_moved.clients.pool:Pool.most shop_that_moved.clients.pool:Pool.size
+shop_that_moved.clients.pool:Pool.room shop_that_moved.clients.pool:Pool.free
 shop_that_moved.instrument shop_that_moved.tool
 shop_that_moved.instrument.__main__ shop_that_moved.tool.__main__
 shop_that_moved.run.pace shop_that_moved.run
@@ -27,6 +30,13 @@ FILES = {
     "__init__.py": "",
     "clients/__init__.py": "KIND = 'clients'",
     "clients/http.py": "class Client: ...",
+    "clients/pool.py": """\
+from dataclasses import dataclass
+@dataclass(slots=True)
+class Pool:
+    size: int
+    def free(self, used): return self.size - used
+""",
     "run.py": "LIMIT = 3\nPACE_LIMIT = 4\ndef begin(): ...",
     "tool/__init__.py": "",
     "tool/__main__.py": "print('tool of', __name__)",
@@ -62,6 +72,14 @@ def test_a_former_path_is_the_same_module(shop: str) -> None:
     assert import_module(f"{NOW}.adapters.http") is today
     assert today.__spec__ is not None
     assert today.__spec__.name == f"{NOW}.clients.http"
+
+
+def test_renamed_method_and_field_work_under_their_former_names(shop):
+    pool = import_module(f"{shop}.clients.pool").Pool(most=5)
+    assert (pool.most, pool.room(2)) == (5, 3)
+    pool.most = 7
+    assert asdict(pool) == {"size": 7}
+    assert replace(pool, most=9).size == 9
 
 
 def test_a_former_package_has_its_modules_wherever_they_are(shop: str) -> None:
