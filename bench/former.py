@@ -1,7 +1,10 @@
 """Obsolete public names, kept for programs written against earlier releases."""
 
+import json
 import random
+import sys
 from collections.abc import Callable, Iterator, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import Any, overload
 
@@ -40,6 +43,14 @@ def entering(component: str) -> Callable[[], None] | None:
         (cgroup / "cgroup.procs").write_text("0")
 
     return enter
+
+
+def serve_synthetic_shop() -> None:
+    """Serve the synthetic shop, configured by the JSON file in the first argument."""
+    target = import_module("chandlery.bench.targets.synthetic_target")
+    config = json.loads(Path(sys.argv[1]).read_text())
+    truth = target.Truth(**config["truth"])
+    target.serve_shop(Path(config["folder"]), config["port"], truth)
 
 
 class ThinnedPlan(Sequence[Any]):

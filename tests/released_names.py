@@ -3,9 +3,13 @@
     python -m tests.released_names [COMMIT ...]
 
 Each COMMIT is first added to released_names.txt, which lists one module per line with
-the public names that it defined in any release. If a name has several possible new
-locations, add the row `old.module:Name new.module:Name` to former.txt and run this
-again. A name that no longer exists is dropped if no released document mentioned it.
+the public names that it defined in any release, and to released_signatures.txt, which
+lists the parameters of its documented functions and methods.
+
+If a name has several possible new locations, add the row
+`old.module:Name new.module:Name` to former.txt and run this again.
+
+A name that no longer exists is dropped if no released document mentioned it.
 Otherwise its package's `former.py` needs a replacement for it.
 """
 
@@ -19,6 +23,7 @@ from functools import cache
 from pathlib import Path
 
 LIST = Path(__file__).with_suffix(".txt")
+SIGNATURES = LIST.with_name("released_signatures.txt")
 ROOT = LIST.parent.parent
 TABLE = ROOT / "chandlery_common" / "former.txt"
 PACKAGES = ("bench", "central_baseline", "chandlery_common", "node", "shop_contract")
@@ -26,6 +31,7 @@ RELEASES = (
     *("37fbdf0", "4c19321", "0dba615", "3af6467"),
     *("8d845168", "1e576d04", "39ea8099", "27a93e0f"),
 )
+API_PACKAGE = "node.testing"
 NOT_INSTALLED = ("node/execution/rust/", "node/execution/bench_engine/", "/figures/")
 
 
@@ -65,12 +71,49 @@ def imported_in(statements: Iterable[ast.stmt]) -> Iterator[str]:
             yield from (alias.asname or alias.name for alias in item.names)
 
 
-def released_in(commit: str) -> Iterator[tuple[str, set[str]]]:
-    """Yield each installed module of a commit with its public names."""
+def modules_in(commit: str) -> Iterator[tuple[str, list[ast.stmt]]]:
+    """Yield each installed module of a commit with its statements."""
     for path in git("ls-tree", "-r", "--name-only", commit, *PACKAGES).splitlines():
         if is_installed(path) and not path.endswith("__main__.py"):
-            names = defined_in(ast.parse(git("show", f"{commit}:{path}")).body)
-            yield module_of(path), {name for name in names if name[0] != "_"}
+            yield module_of(path), ast.parse(git("show", f"{commit}:{path}")).body
+
+
+def is_documented_method(owner: str, name: str) -> bool:
+    """Return whether a released document showed a call of the method or constructor."""
+    call = f"chandlery.{owner}(" if name == "__init__" else f"`{name}("
+    return call in documented()
+
+
+def signatures_in(module: str, body: list[ast.stmt]) -> Iterator[str]:
+    """Yield a row for each documented function and method of a module.
+
+    A row has the name and the parameters. Keyword-only parameters end with "=".
+    """
+    functions = [("", item) for item in body]
+    for item in body:
+        is_api = isinstance(item, ast.ClassDef) and module.startswith(API_PACKAGE)
+        if is_api and f"### {item.name}\n" in documented():
+            functions += [(item.name, member) for member in item.body]
+    for owner, item in functions:
+        if not isinstance(item, ast.FunctionDef | ast.AsyncFunctionDef):
+            continue
+        if any("property" in ast.unparse(one) for one in item.decorator_list):
+            continue
+        if (is_documented_method if owner else was_shown)(owner or module, item.name):
+            names = [one.arg for one in item.args.posonlyargs + item.args.args]
+            names += [f"{one.arg}=" for one in item.args.kwonlyargs]
+            name = f"{owner}.{item.name}" if owner else item.name
+            yield " ".join([f"{module}:{name}", *names])
+
+
+def add_release(commit: str, listed: dict[str, set[str]]) -> None:
+    """Add a commit's public names to `listed`, and its signatures to their file."""
+    rows = set(SIGNATURES.read_text().splitlines())
+    for module, body in modules_in(commit):
+        names = (name for name in defined_in(body) if name[0] != "_")
+        listed.setdefault(module, set()).update(names)
+        rows.update(signatures_in(module, body))
+    SIGNATURES.write_text("\n".join(sorted(rows)) + "\n")
 
 
 @cache
@@ -88,10 +131,17 @@ def documented() -> str:
     )
 
 
+@cache
+def shown_names() -> set[str]:
+    """Return each imported name and each `owner.name` in the released documents."""
+    imports = " ".join(re.findall(r"import ([^\n]*)", documented()))
+    dotted = re.findall(r"\b(?=(\w+\.\w+))", documented())
+    return {*re.findall(r"\w+", imports), *dotted}
+
+
 def was_shown(module: str, name: str) -> bool:
     leaf = module.rpartition(".")[2]
-    shown = rf"import [^\n]*\b{name}\b|\b{leaf}\.{name}\b"
-    return bool(re.search(shown, documented()))
+    return not shown_names().isdisjoint({name, f"{leaf}.{name}"})
 
 
 class Tree:
@@ -182,8 +232,7 @@ def main(*commits: str) -> None:
         for module, *names in map(str.split, LIST.read_text().splitlines())
     }
     for commit in commits:
-        for module, names in released_in(commit):
-            listed.setdefault(module, set()).update(names)
+        add_release(commit, listed)
 
     def is_listed(row: str) -> bool:
         module, _, name = row.partition(":")

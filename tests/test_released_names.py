@@ -9,13 +9,14 @@ document, message or example ever showed it.
 import re
 from functools import cache
 from importlib import import_module
-from inspect import getsource
+from inspect import getsource, signature
 from pathlib import Path
+from pkgutil import resolve_name
 
 import pytest
 
 from chandlery.common.former import table
-from tests.released_names import PACKAGES
+from tests.released_names import PACKAGES, SIGNATURES
 
 RELEASED = Path(__file__).with_name("released_names.txt").read_text().splitlines()
 source = cache(getsource)
@@ -36,6 +37,17 @@ def test_a_released_name_still_imports_from_where_it_was(room: str) -> None:
                 raise
             missing += [f"{path}.{name}" for name in names if not hasattr(module, name)]
     assert not missing
+
+
+def test_documented_functions_accept_their_released_parameters():
+    for row in SIGNATURES.read_text().splitlines():
+        name, *parameters = row.split()
+        function = resolve_name(name)
+        current = signature(getattr(function, "__func__", function))
+        positional = [one for one in parameters if not one.endswith("=")]
+        keywords = {one[:-1]: None for one in parameters if one.endswith("=")}
+        assert list(current.parameters)[: len(positional)] == positional, name
+        current.bind(*positional, **keywords)
 
 
 def test_every_member_alias_leads_to_an_existing_member():
