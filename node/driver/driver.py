@@ -8,9 +8,8 @@ from peers and clients can neither block the driver nor use unbounded memory.
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from chandlery.node.chain.block import HeaderRules, bits_of
 from chandlery.node.chain.changes import Change
@@ -26,7 +25,6 @@ from chandlery.node.consensus.effects import (
     ValidateBlock,
 )
 from chandlery.node.consensus.engine import Engine, EngineStatus
-from chandlery.node.consensus.safety import SafetyRecord
 from chandlery.node.consensus.timers import EngineConfig
 from chandlery.node.driver.accounts import AccountRefresher
 from chandlery.node.driver.commits import Commits
@@ -49,6 +47,9 @@ from chandlery.node.driver.transactions import GossipRunner, TransactionIntake
 from chandlery.node.gossip.gossip import Gossip
 from chandlery.node.primitives.types import Address, Hash32
 from chandlery.node.txpool.pool import TxPool
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 log = logging.getLogger(__name__)
 
@@ -315,16 +316,8 @@ class Driver:
             RecordEvidence: self._on_evidence,
             SendTo: self._fetching.on_send,
         }
-        return EngineLoop(self._engine, context, handlers, self._on_records)
-
-    def _on_records(self, records: Sequence[SafetyRecord]) -> None:
-        """Handle the log entries (`records`) of consensus messages that this node is
-        about to sign. Remember the entries, and send any pending status message along
-        with the votes.
-        """
-        self.inbox.own.note(records)
-        if records:
-            self.inbox.spreading.on_vote()
+        note, announce = self.inbox.own.note, self.inbox.spreading.on_vote
+        return EngineLoop(self._engine, context, handlers, note, announce)
 
     def _begin(self) -> None:
         """Check this validator's log of signed messages against the chain, and start

@@ -84,7 +84,11 @@ class EngineLoop:
         context: Context,
         handlers: Mapping[type[Effect], Callable[[Any], None]],
         on_records: Callable[[Sequence[SafetyRecord]], None],
+        before_send: Callable[[], None] = lambda: None,
     ) -> None:
+        """`on_records` is called before records are written to the safety log.
+        `before_send` is called just before a newly signed message is broadcast.
+        """
         self.engine = engine
         self._context = context
         self._handlers: dict[type[Effect], Callable[[Any], None]] = {
@@ -97,6 +101,7 @@ class EngineLoop:
             **handlers,
         }
         self._on_records = on_records
+        self._before_send = before_send
         self._events: list[Event] = []
         self._queued_hashes = 0
         self._reserved: dict[Address, list[type[Message]]] = {}
@@ -280,6 +285,7 @@ class EngineLoop:
         if isinstance(draft, ProposalDraft):
             draft = self._with_true_reference(draft)
         message = codec.sign_draft(draft, context.domain, context.ports.signer)
+        self._before_send()
         context.ports.network.broadcast(message)
         return MessageReceived(context.now_ms, None, message)
 
