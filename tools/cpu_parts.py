@@ -45,7 +45,7 @@ from chandlery.bench.clients.nodes import Nodes
 from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
 from chandlery.bench.commands.sustained import price_at, sign_order, threads_of
 from chandlery.common.timing import wait_until
-from chandlery.node.chain.genesis import ConsensusConfig
+from chandlery.node.chain.genesis import NEW_NETWORK, ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.compiled.loading import SWITCH
 from chandlery.node.networks.layout import NetworkPlan, NodePlace, create_network
@@ -323,7 +323,7 @@ def empty_block(directory: Path, seconds: float) -> Parts:
 
 def one_order(directory: Path, seconds: float) -> Parts:
     """Measure the cost of an order in a network where orders arrive one at a time."""
-    with running(directory, ConsensusConfig()) as network:
+    with running(directory, NEW_NETWORK) as network:
         shop = warm_shop(network)
         rested = network.read()
         time.sleep(seconds / 2)
@@ -339,7 +339,7 @@ def count_operations(directory: Path, seconds: float, orders: int) -> str:
     """Count the operations per block, and return them as a table. `orders` is 0 for
     empty blocks, or 1 for orders that arrive one at a time.
     """
-    consensus = ConsensusConfig() if orders else EMPTY
+    consensus = NEW_NETWORK if orders else EMPTY
     with running(directory, consensus, block_counts.start_node) as network:
         shop = warm_shop(network) if orders else ""
         wait_until(lambda: network.height() > 1, "the first blocks", START_S)
@@ -357,7 +357,7 @@ def compiled_share(directory: Path, seconds: float) -> float | None:
     """Return the ratio of CPU time between compiled and interpreted nodes in one
     network, or None if no compiled build is available.
     """
-    with running(directory, ConsensusConfig(), _with(SWITCH, "", "1")) as network:
+    with running(directory, NEW_NETWORK, _with(SWITCH, "", "1")) as network:
         told = [call(place.rpc_url, "qbft_status") for place in network.places]
         if [status["compiled"] for status in told] != [True, False, True, False]:
             return None
@@ -373,7 +373,7 @@ def beside(directory: Path, seconds: float, python: str) -> str:
     """
     pythons = cycle((python, sys.executable))
     with running(
-        directory, ConsensusConfig(), lambda place: plain_node(place, next(pythons), {})
+        directory, NEW_NETWORK, lambda place: plain_node(place, next(pythons), {})
     ) as network:
         theirs, ours = (_kind_of(place) for place in network.places[:2])
         share = _every_other_share(network, seconds)

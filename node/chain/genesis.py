@@ -61,13 +61,12 @@ class ConsensusConfig:
     """
 
     gathering_ms: int = 40
-    """How long a proposer waits for more transactions after the first executable one
-    arrives, before it proposes a block. It applies only if `min_block_interval_ms` is
-    changed from its default.
+    """A fixed time that a proposer waits for more transactions after the first one. New
+    networks set it to 0, and then batch transactions only under load.
     """
     min_block_interval_ms: int = 100
-    """Minimum time between blocks. The default value is special: with it, blocks are
-    produced on demand as transactions arrive, without a fixed minimum.
+    """Minimum time between blocks. New networks set it to 1. For compatibility with
+    older networks, the value 100 turns both delays off unless `gathering_ms` is 0.
     """
     empty_block_period_ms: int = 5_000
     """The time between blocks while there are no transactions."""
@@ -141,6 +140,12 @@ class ConsensusConfig:
     def header_rules(self) -> HeaderRules:
         """The parameters for validating headers."""
         return HeaderRules(self.gas_limit, self.zero_base_fee, self.max_clock_drift_s)
+
+
+NEW_NETWORK = ConsensusConfig(gathering_ms=0, min_block_interval_ms=1)
+"""The settings with which networks are created. The defaults of `ConsensusConfig`
+cannot change, because they are part of the hash of a genesis file that omits a key.
+"""
 
 
 @dataclass(frozen=True, slots=True)

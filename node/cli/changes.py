@@ -52,10 +52,7 @@ SETTINGS = {
         "MS",
         "the new time between blocks while there are no transactions",
     ),
-    "min_block_interval_ms": (
-        "MS",
-        "the new minimum time between blocks; 100 selects on-demand block production",
-    ),
+    "min_block_interval_ms": ("MS", "the new minimum time between blocks"),
     "round_timeout_ms": (
         "MS",
         "the new round timeout, after which another validator proposes",

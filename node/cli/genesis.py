@@ -10,6 +10,7 @@ import argparse
 import re
 import sys
 import time
+from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
 from shlex import quote
@@ -30,8 +31,7 @@ LIMITS = {"gas_limit": 21_000, **dict.fromkeys(TIMERS, 1)}
 LIMIT_HELP = {
     "gas_limit": "the block gas limit",
     "empty_block_period_ms": "time between blocks while there are no transactions",
-    "min_block_interval_ms": "minimum time between blocks; 100 selects on-demand block "
-    "production",
+    "min_block_interval_ms": "minimum time between blocks",
     "round_timeout_ms": "timeout of the first consensus round",
 }
 MAX_START_DELAY_S = 366 * 24 * 3600
@@ -92,9 +92,8 @@ def configure(parser: argparse.ArgumentParser) -> None:
 
 def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
     """Add the options of `genesis agree` for the consensus settings."""
-    from chandlery.node.chain.genesis import ConsensusConfig
+    from chandlery.node.chain.genesis import NEW_NETWORK
 
-    defaults = ConsensusConfig()
     agree.add_argument(
         "--open",
         action="store_true",
@@ -110,7 +109,7 @@ def _add_consensus_arguments(agree: argparse.ArgumentParser) -> None:
             flag,
             type=int,
             metavar=unit,
-            help=f"{LIMIT_HELP[name]} (default: {getattr(defaults, name)})",
+            help=f"{LIMIT_HELP[name]} (default: {getattr(NEW_NETWORK, name)})",
         )
 
 
@@ -196,7 +195,7 @@ def timestamp_of(text: str) -> int:
 
 
 def _consensus(arguments: argparse.Namespace) -> Any:
-    from chandlery.node.chain.genesis import ConsensusConfig
+    from chandlery.node.chain.genesis import NEW_NETWORK
 
     given: dict[str, Any] = {}
     for name, least in LIMITS.items():
@@ -206,8 +205,11 @@ def _consensus(arguments: argparse.Namespace) -> Any:
                 flag = flag_of(name)
                 raise CommandError(f"{flag} must be at least {least}")
             given[name] = value
-    return ConsensusConfig(
-        zero_base_fee=arguments.zero_base_fee, open_to_followers=arguments.open, **given
+    return replace(
+        NEW_NETWORK,
+        zero_base_fee=arguments.zero_base_fee,
+        open_to_followers=arguments.open,
+        **given,
     )
 
 

@@ -14,9 +14,12 @@ from chandlery.node.chain.validators import ValidatorSet
 from chandlery.node.primitives.types import Address
 
 ON_DEMAND_INTERVAL_MS = 100
-"""The default value of `min_block_interval_ms`. On a chain with this value, blocks
-start when transactions arrive, without a fixed minimum interval.
+"""The `min_block_interval_ms` with which earlier releases created networks that produce
+blocks on demand. It keeps that meaning where `gathering_ms` is not zero, as in those
+networks.
 """
+PROPOSAL_FLOOR_MS = 140
+"""Minimum time to wait for a PROPOSAL on a chain without a gathering delay."""
 MAX_MISSED_TURNS = 3
 """Maximum number of times that the timeout for a PROPOSAL is halved. It is halved once
 for each turn that the proposer has recently missed.
@@ -64,8 +67,8 @@ class EngineConfig:
     proposal_floor_ms: int = 0
     """Minimum time to wait for a PROPOSAL in round 0.
 
-    Normally `gathering_ms` and `min_block_interval_ms` provide this minimum. Both are
-    zero on a chain that produces blocks on demand, so this field takes their place.
+    Normally `gathering_ms` and `min_block_interval_ms` provide this minimum. On a
+    chain that produces blocks on demand, this field takes their place.
     """
 
     @classmethod
@@ -89,13 +92,15 @@ class EngineConfig:
         """Return the engine settings for a chain, adjusted for on-demand block
         production.
 
-        A chain with the default block interval produces blocks on demand. The engine
-        then starts a block as soon as it is told that transactions are pending.
-        Batching is left to `node.driver.pacing`, which delays telling the engine.
+        On such a chain, the engine starts a block as soon as it is told that
+        transactions are pending and the minimum block interval has passed. Batching is
+        left to `node.driver.pacing`, which delays telling the engine.
         """
         config = cls.of(own, consensus)
         if not follows_need(consensus):
             return config
+        if not consensus.gathering_ms:
+            return replace(config, proposal_floor_ms=PROPOSAL_FLOOR_MS)
         return replace(
             config,
             gathering_ms=0,
@@ -150,10 +155,11 @@ class EngineConfig:
 
 
 def follows_need(consensus: ConsensusConfig) -> bool:
-    """Return whether the chain produces blocks on demand, when transactions arrive.
-    This is the case if `min_block_interval_ms` has its default value.
+    """Return whether the chain produces blocks on demand, without a fixed delay after
+    the first transaction.
     """
-    return consensus.min_block_interval_ms == ON_DEMAND_INTERVAL_MS
+    is_legacy = consensus.min_block_interval_ms == ON_DEMAND_INTERVAL_MS
+    return is_legacy or not consensus.gathering_ms
 
 
 def missed_turns(

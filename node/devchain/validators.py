@@ -10,7 +10,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from chandlery.node.chain.genesis import ConsensusConfig
+from chandlery.node.chain.genesis import NEW_NETWORK
 from chandlery.node.devchain.accounts import (
     BALANCE_WEI,
     MNEMONIC,
@@ -44,7 +44,7 @@ def network_plan(
 
     The peer-to-peer ports are chosen automatically.
     """
-    consensus = calibrate(executor).fit(ConsensusConfig(), validators)
+    consensus = calibrate(executor).fit(NEW_NETWORK, validators)
     return NetworkPlan(
         validators=validators,
         chain_id=chain_id,

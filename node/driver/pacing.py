@@ -1,15 +1,15 @@
 """Decides when pending transactions start the next block, like a group commit.
 
 A block costs every validator the same messages, signatures and fsyncs, whether it holds
-one transaction or a thousand. So a lone transaction starts a block immediately, while a
-steady flow is batched. Blocks then start LINGER_MS apart, or up to MAX_HOLD_MS after
-the previous block when many transactions are pending. The delay ends early once the
-pending transactions would fill TARGET_SHARE of the EIP-1559 gas target.
+one transaction or a thousand. The rule is therefore: above BUSY_PER_S transactions per
+second, blocks start LINGER_MS apart, and otherwise a transaction starts a block
+immediately. The delay ends early once the pending transactions would fill TARGET_SHARE
+of the EIP-1559 gas target.
 
 Each validator decides from its own pool and clock. Its round timer starts only after
 the delay, so the delay causes no round change. A proposal that arrives during the delay
-is accepted immediately. If the genesis file or a vote sets a block interval, that
-interval replaces LINGER_MS (`node.consensus.timers.follows_need`).
+is accepted immediately. A chain with a fixed `gathering_ms` uses that delay instead
+(`node.consensus.timers.follows_need`).
 """
 
 import math
@@ -22,25 +22,11 @@ from chandlery.node.consensus.timers import follows_need, missed_turns
 from chandlery.node.driver.context import Context
 
 LINGER_MS = 40
-"""Time from the start of one block to the start of the next while transactions arrive
-steadily.
-"""
+"""Time from the start of one block to the start of the next on a busy chain."""
+BUSY_PER_S = 50
+"""Transaction rate above which blocks are delayed: two transactions per LINGER_MS."""
 RATE_WINDOW_MS = 200
 """Time window over which the transaction rate is measured."""
-LINGER_FROM = 1.5
-LINGER_FULLY_FROM = 2.5
-"""Transaction rates that control batching, in transactions per LINGER_MS.
-
-Below LINGER_FROM, blocks are not delayed. The delay then grows with the rate, and
-reaches the full LINGER_MS at LINGER_FULLY_FROM. With these values, a single client that
-sends transactions back to back waits about 20 ms.
-"""
-WAITING_PER_MS = 2
-"""Under load, the next block is delayed by one millisecond for each WAITING_PER_MS
-pending transactions.
-"""
-MAX_HOLD_MS = 300
-"""Maximum delay of the next block while many transactions are pending."""
 TARGET_SHARE = 0.75
 """Share of a block's EIP-1559 gas target at which batching ends. The next block starts
 as soon as the pending transactions would fill this share. The remaining gas is left for
@@ -59,25 +45,6 @@ def target_batch_size(header: Header, included: int) -> float:
     if not header.gas_used or not header.base_fee_per_gas:
         return math.inf
     return TARGET_SHARE * header.gas_limit / ELASTICITY * included / header.gas_used
-
-
-def hold_ms(waiting: int, included: int) -> int:
-    """Return the milliseconds by which to delay the next block.
-
-    `waiting` is the number of pending transactions, and `included` is the number of
-    transactions in the previous block.
-    """
-    if waiting >= included:
-        return 0
-    return min(MAX_HOLD_MS, waiting // WAITING_PER_MS)
-
-
-def linger_ms(recent: int) -> int:
-    """Return the time between block starts, given the number of transactions that
-    became final in the last RATE_WINDOW_MS."""
-    expected = recent * LINGER_MS / RATE_WINDOW_MS
-    share = (expected - LINGER_FROM) / (LINGER_FULLY_FROM - LINGER_FROM)
-    return round(LINGER_MS * max(0.0, min(1.0, share)))
 
 
 class Pacing:
@@ -100,9 +67,8 @@ class Pacing:
         """
         self._proposed_ms: int | None = None
         self._is_signalled = False
-        self._included = 0
         self._enough = math.inf
-        self._held_until_ms = self._linger_until_ms = 0
+        self._due_ms = 0
 
     def on_proposed(self, height: int) -> None:
         """Record when the first proposal of the next height arrived."""
@@ -120,16 +86,11 @@ class Pacing:
         self._recent.append((final_ms, included))
         while self._recent[0][0] <= final_ms - RATE_WINDOW_MS:
             self._recent.popleft()
-        self._included = included
-        self._enough = target_batch_size(context.head.header, included)
-        self._held_until_ms = self._linger_until_ms = 0
-        if not self._is_proposer_expected_late():
-            wait_ms = hold_ms(self._waiting, included)
-            if not self._is_negligible(wait_ms):
-                self._held_until_ms = final_ms + wait_ms
-            if began_ms is not None and follows_need(context.consensus):
-                recent = sum([size for _, size in self._recent])
-                self._linger_until_ms = began_ms + linger_ms(recent)
+        per_s = sum([size for _, size in self._recent]) * 1000 / RATE_WINDOW_MS
+        self._due_ms = 0
+        if began_ms is not None and per_s > BUSY_PER_S and self._may_linger():
+            self._due_ms = began_ms + LINGER_MS
+            self._enough = target_batch_size(context.head.header, included)
         self._is_signalled = self._is_due()
         return self._is_signalled
 
@@ -149,34 +110,19 @@ class Pacing:
         """
         due_ms = None
         if self._context.has_executable:
-            is_full = self._waiting >= self._included
-            due_ms = max(self._linger_until_ms, 0 if is_full else self._held_until_ms)
-            if self._waiting >= self._enough:
-                due_ms = 0
+            executable, _ = self._context.pool.counts
+            due_ms = 0 if executable >= self._enough else self._due_ms
         is_due = due_ms is not None and due_ms <= self._context.now_ms
         self._alarm.set(None if is_due else due_ms)
         if is_due:
             self._on_begin()
         return is_due
 
-    def _is_negligible(self, wait_ms: int) -> bool:
-        """Return whether a batching delay of `wait_ms` is too short to matter. It is if
-        the chain's minimum block interval already delays the next block at least as
-        long.
+    def _may_linger(self) -> bool:
+        """Return whether the next block may be delayed. It may not if its proposer
+        missed its last turn, because the others then use a shorter timeout.
         """
-        consensus = self._context.consensus
-        return wait_ms + consensus.gathering_ms <= consensus.min_block_interval_ms
-
-    def _is_proposer_expected_late(self) -> bool:
-        """Return whether the next block's proposer missed its last turn to propose. The
-        other validators use a shorter timeout for such a proposer.
-        """
-        validators = self._context.head.validators
-        proposer = validators.proposer(self._context.head.header.coinbase, 0)
-        coinbases = tuple(self._context.recent_coinbases)
-        return missed_turns(coinbases, validators, proposer) > 0
-
-    @property
-    def _waiting(self) -> int:
-        executable, _ = self._context.pool.counts
-        return executable
+        context, validators = self._context, self._context.head.validators
+        proposer = validators.proposer(context.head.header.coinbase, 0)
+        missed = missed_turns(tuple(context.recent_coinbases), validators, proposer)
+        return follows_need(context.consensus) and not missed

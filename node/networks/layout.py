@@ -29,6 +29,7 @@ from chandlery.common.processes.control import CONTROL_SOCKET
 from chandlery.common.processes.descriptor import publish_target
 from chandlery.node.chain.genesis import (
     MAX_FILE_BYTES,
+    NEW_NETWORK,
     ConsensusConfig,
     Genesis,
     GenesisAccount,
@@ -86,7 +87,7 @@ class NetworkPlan:
     account_keys: tuple[PrivateKey, ...] = ()
     """Private keys of the accounts to fund. If empty, new keys are generated."""
     balance_wei: int = DEMO_BALANCE_WEI
-    consensus: ConsensusConfig = field(default_factory=ConsensusConfig)
+    consensus: ConsensusConfig = NEW_NETWORK
     settings: dict[str, Any] = field(default_factory=dict)
     """Settings for every node.toml, as "section.key": value."""
     followers: int = 0

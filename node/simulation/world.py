@@ -15,7 +15,12 @@ from functools import lru_cache, partial
 from random import Random
 from typing import Any
 
-from chandlery.node.chain.genesis import ConsensusConfig, Genesis, make_genesis
+from chandlery.node.chain.genesis import (
+    NEW_NETWORK,
+    ConsensusConfig,
+    Genesis,
+    make_genesis,
+)
 from chandlery.node.chain.validators import MessageCode, SigningDomain
 from chandlery.node.driver.heads import FinalBlock
 from chandlery.node.driver.ports import StorageFailed, WireMessage
@@ -68,10 +73,15 @@ Record = Callable[[str, dict[str, object]], None]
 
 
 def consensus_of(size: int) -> ConsensusConfig:
-    """Return a consensus configuration with short timers."""
+    """Return a consensus configuration with short timers.
+
+    Networks of even size get the block timing of new networks, and the others get the
+    one that earlier releases wrote.
+    """
+    timing = ConsensusConfig() if size % 2 else NEW_NETWORK
     return ConsensusConfig(
-        gathering_ms=40,
-        min_block_interval_ms=100,
+        gathering_ms=timing.gathering_ms,
+        min_block_interval_ms=timing.min_block_interval_ms,
         empty_block_period_ms=2_000,
         round_timeout_ms=1_000,
         min_validators=size,

@@ -2,10 +2,11 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chandlery.node.chain.genesis import ConsensusConfig
+from chandlery.node.chain.genesis import NEW_NETWORK, ConsensusConfig
 from chandlery.node.consensus.effects import Broadcast, BuildBlock
 from chandlery.node.consensus.events import TimerKind
 from chandlery.node.consensus.timers import (
@@ -118,6 +119,14 @@ def test_where_nobody_chose_the_time_between_blocks_the_driver_decides() -> None
     assert config.proposal_timeout_ms(MAX_MISSED_TURNS) == 250
     short = replace(config, round_timeout_ms=300)
     assert short.proposal_timeout_ms(MAX_MISSED_TURNS) == 140, "time to gather"
+
+
+@pytest.mark.parametrize("interval_ms", [1, 99, 100, 250])
+def test_no_block_interval_is_special_on_a_new_network(interval_ms: int) -> None:
+    consensus = replace(NEW_NETWORK, min_block_interval_ms=interval_ms)
+    config = EngineConfig.following_need(who("A"), consensus)
+    assert (config.gathering_ms, config.min_block_interval_ms) == (0, interval_ms)
+    assert config.proposal_floor_ms == 140
 
 
 def test_a_time_between_blocks_that_somebody_chose_holds() -> None:

@@ -10,7 +10,7 @@ from typing import Protocol
 import pytest
 
 from chandlery.node.chain.block import Block
-from chandlery.node.chain.genesis import ConsensusConfig
+from chandlery.node.chain.genesis import NEW_NETWORK, ConsensusConfig
 from chandlery.node.chain.validators import (
     Secp256k1Verifier,
     SigningDomain,
@@ -24,14 +24,7 @@ from chandlery.node.driver.context import (
     DriverTasks,
 )
 from chandlery.node.driver.heads import FinalBlock
-from chandlery.node.driver.pacing import (
-    LINGER_MS,
-    MAX_HOLD_MS,
-    WAITING_PER_MS,
-    Pacing,
-    hold_ms,
-    linger_ms,
-)
+from chandlery.node.driver.pacing import LINGER_MS, RATE_WINDOW_MS, Pacing
 from chandlery.node.driver.ports import Lanes
 from chandlery.node.execution.pyevm import PyEvmExecutor
 from chandlery.node.primitives.types import Address
@@ -49,28 +42,9 @@ from tests.node.driver.cluster import (
 from tests.node.driver.test_virtual_time import LoopClock, VirtualLoop
 from tests.node.txpool.factory import RICH, tx
 
-UNCHOSEN = ConsensusConfig()
+STORED_DEFAULT = ConsensusConfig()
 BASE_FEE = 10**12
 LATE, PROMPT = (Address(bytes(19) + bytes([n])) for n in (1, 2))
-
-
-def test_what_a_handful_waits_for_is_nothing() -> None:
-    assert hold_ms(0, 0) == 0
-    assert hold_ms(1, 1_000) == 0
-
-
-def test_the_hold_follows_what_waits_and_ends_at_its_limit() -> None:
-    assert hold_ms(100 * WAITING_PER_MS, 10_000) == 100
-    assert hold_ms(9_000, 10_000) == MAX_HOLD_MS
-
-
-def test_nothing_is_held_back_when_as_many_wait_as_the_last_block_held() -> None:
-    assert hold_ms(400, 401) > 0
-    assert hold_ms(400, 400) == 0
-
-
-def test_lone_transactions_do_not_linger_and_a_steady_flow_lingers_fully() -> None:
-    assert [linger_ms(recent) for recent in (0, 7, 10, 13, 999)] == [0, 0, 20, 40, 40]
 
 
 class Ground:
@@ -111,6 +85,13 @@ class Ground:
         self.told_ms.append(event.at_ms)
         self.told.set()
 
+    async def commit(self, included: int, takes_ms: int = 5) -> bool:
+        """Propose and commit a block, and return whether the next one starts now."""
+        self.pacing.on_proposed(1)
+        await asyncio.sleep(takes_ms / 1000)
+        self.context.head_since_ms = self.context.now_ms
+        return self.pacing.on_head(included)
+
     def admit(self, sender: int, count: int) -> None:
         """Add `count` transactions from a new sender to the pool."""
         who = Address(sender.to_bytes(20, "big"))
@@ -133,7 +114,7 @@ def play(tmp_path: Path) -> "Play":
     in ms.
     """
 
-    def run(scenario: Scenario, consensus: ConsensusConfig = UNCHOSEN) -> list[int]:
+    def run(scenario: Scenario, consensus: ConsensusConfig = NEW_NETWORK) -> list[int]:
         loop = VirtualLoop()
 
         async def main() -> list[int]:
@@ -170,40 +151,20 @@ def test_the_first_transaction_is_named_at_once_and_only_once(play: Play) -> Non
     assert play(scenario) == [7]
 
 
-def test_few_that_wait_already_are_a_reason_to_begin_now(play: Play) -> None:
+@pytest.mark.parametrize(("included", "takes_ms"), [(0, 5), (10, 5), (500, LINGER_MS)])
+def test_the_next_block_starts_immediately_at_a_low_rate_or_after_a_slow_block(
+    play: Play, included: int, takes_ms: int
+) -> None:
     async def scenario(ground: Ground) -> None:
-        ground.admit(1, 50)
-        assert ground.pacing.on_head(1_000)
+        ground.admit(1, 400)
+        assert await ground.commit(included, takes_ms)
         await asyncio.sleep(1)
 
     assert play(scenario) == [0]
 
 
-def test_many_are_held_back_until_their_time(play: Play) -> None:
-    async def scenario(ground: Ground) -> None:
-        ground.admit(1, 400)
-        assert not ground.pacing.on_head(1_000)
-        await asyncio.sleep(0.1)
-        ground.admit(2, 100)
-        await asyncio.sleep(1)
-
-    assert play(scenario) == [0, 400 // WAITING_PER_MS]
-
-
-def test_nothing_is_held_back_once_the_next_block_is_as_full(play: Play) -> None:
-    async def scenario(ground: Ground) -> None:
-        ground.admit(1, 400)
-        assert not ground.pacing.on_head(600)
-        await asyncio.sleep(0.05)
-        ground.admit(2, 199)
-        ground.admit(3, 1)
-        await asyncio.sleep(1)
-
-    assert play(scenario) == [0, 50]
-
-
-@pytest.mark.parametrize(("base_fee", "begins_ms"), [(7, 50), (0, 150)])
-def test_no_block_waits_until_it_raises_the_base_fee(
+@pytest.mark.parametrize(("base_fee", "begins_ms"), [(7, 25), (0, LINGER_MS)])
+def test_the_delay_ends_before_the_block_would_raise_the_base_fee(
     play: Play, base_fee: int, begins_ms: int
 ) -> None:
     """The last block was full with 1,000 transactions, so the target is 500."""
@@ -215,26 +176,16 @@ def test_no_block_waits_until_it_raises_the_base_fee(
         )
         context.head = replace(head, block=Block(full, ()))
         ground.admit(1, 300)
-        assert not ground.pacing.on_head(1_000)
+        assert not await ground.commit(1_000)
         for sender, count in ((2, 74), (3, 1)):
-            await asyncio.sleep(0.025)
+            await asyncio.sleep(0.01)
             ground.admit(sender, count)
         await asyncio.sleep(1)
 
     assert play(scenario) == [0, begins_ms]
 
 
-def test_a_deep_pool_does_not_wait(play: Play) -> None:
-    async def scenario(ground: Ground) -> None:
-        for sender in range(1, 6):
-            ground.admit(sender, 300)
-        assert ground.pacing.on_head(1_500)
-        await asyncio.sleep(1)
-
-    assert play(scenario) == [0]
-
-
-def test_a_proposer_that_missed_its_turn_is_given_no_time(play: Play) -> None:
+def test_a_proposer_that_missed_its_turn_gets_no_delay(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 400)
         context, others = ground.context, ValidatorSet.of([LATE, PROMPT])
@@ -242,9 +193,9 @@ def test_a_proposer_that_missed_its_turn_is_given_no_time(play: Play) -> None:
             Block(replace(context.head.header, coinbase=PROMPT), ()), (), others
         )
         context.recent_coinbases.extend([PROMPT, LATE, PROMPT])
-        assert not ground.pacing.on_head(1_000)
+        assert not await ground.commit(1_000)
         context.recent_coinbases.extend([PROMPT])
-        assert ground.pacing.on_head(1_000)
+        assert await ground.commit(1_000)
         await asyncio.sleep(1)
 
     assert play(scenario) == [0]
@@ -254,10 +205,7 @@ async def one_by_one(ground: Ground, included: int = 1) -> None:
     """Starting at 10 s, send one transaction after each block. A block takes 5 ms."""
     await asyncio.sleep(10)
     for sender in range(1, 7):
-        ground.pacing.on_proposed(1)
-        await asyncio.sleep(0.005)
-        ground.context.head_since_ms = ground.context.now_ms
-        assert not ground.pacing.on_head(included)
+        assert not await ground.commit(included)
         ground.admit(sender, 1)
         await ground.told.wait()
         ground.told.clear()
@@ -270,33 +218,47 @@ def test_transactions_that_come_one_after_another_never_wait(play: Play) -> None
     assert times == [10_005 + 5 * n for n in range(6)]
 
 
-def test_transactions_that_lately_came_together_are_batched(play: Play) -> None:
-    times = play(partial(one_by_one, included=50))
+@pytest.mark.parametrize("consensus", [NEW_NETWORK, STORED_DEFAULT])
+@pytest.mark.parametrize("included", [11, 50])
+def test_blocks_of_a_busy_chain_start_one_linger_apart(
+    play: Play, included: int, consensus: ConsensusConfig
+) -> None:
+    times = play(partial(one_by_one, included=included), consensus)
     assert times == [10_000 + LINGER_MS * n for n in range(1, 7)]
 
 
-def test_where_somebody_chose_the_time_between_blocks_that_holds(play: Play) -> None:
+def test_transactions_before_the_rate_window_cause_no_delay(play: Play) -> None:
+    async def scenario(ground: Ground) -> None:
+        ground.admit(1, 1)
+        assert not await ground.commit(50)
+        await asyncio.sleep(RATE_WINDOW_MS / 1000)
+        assert await ground.commit(1)
+
+    assert play(scenario) == [0, LINGER_MS]
+
+
+def test_a_fixed_gathering_delay_replaces_the_linger(play: Play) -> None:
     chosen = ConsensusConfig(min_block_interval_ms=99)
-    assert play(one_by_one, chosen)[-1] == 10_030
+    assert play(partial(one_by_one, included=50), chosen)[-1] == 10_030
 
 
 def test_what_is_gone_when_its_time_comes_is_not_named(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 400)
-        assert not ground.pacing.on_head(1_000)
+        assert not await ground.commit(1_000)
         sender = Address((1).to_bytes(20, "big"))
         ground.context.pool.on_block([], [(sender, 400, RICH)], 0)
         await asyncio.sleep(0.5)
         ground.admit(2, 1)
         await asyncio.sleep(1)
 
-    assert play(scenario) == [0, 500]
+    assert play(scenario) == [0, 505]
 
 
 def test_after_closing_nothing_is_named(play: Play) -> None:
     async def scenario(ground: Ground) -> None:
         ground.admit(1, 400)
-        assert not ground.pacing.on_head(1_000)
+        assert not await ground.commit(1_000)
         await ground.context.tasks.close()
         await asyncio.sleep(1)
 

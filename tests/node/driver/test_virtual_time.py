@@ -268,6 +268,40 @@ def test_a_proposal_waits_for_transactions_that_are_being_admitted(
     assert GetTransactions not in sent
 
 
+def test_the_status_is_queued_in_the_same_loop_iteration_as_a_vote(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The transport writes the frames of one iteration with one system call."""
+    queued: dict[bytes, list[type]] = {}
+    writes: list[list[type]] = []
+    broadcast = Mesh.broadcast
+
+    def noted(mesh: Mesh, message: Any) -> None:
+        if mesh.own not in queued:
+            loop = asyncio.get_running_loop()
+            loop.call_soon(lambda: writes.append(queued.pop(mesh.own)))
+        queued.setdefault(mesh.own, []).append(type(message))
+        broadcast(mesh, message)
+
+    async def slow_disk(work: Callable[[], object]) -> object:
+        await asyncio.sleep(0.002)
+        return work()
+
+    async def scenario(drivers: list[Driver]) -> None:
+        for driver in drivers:
+            object.__setattr__(driver._context.ports.lanes, "disk", slow_disk)
+        for nonce in range(20):
+            await asyncio.sleep(0.06)
+            await drivers[0].submit([transfer(0, nonce)])
+            if nonce == 5:
+                writes.clear()
+        assert any(Status in frames for frames in writes)
+        assert [Status] not in writes
+
+    monkeypatch.setattr(Mesh, "broadcast", noted)
+    runs(tmp_path, scenario)
+
+
 def test_validators_tell_of_blocks_a_few_times_a_second_and_of_the_last(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
