@@ -53,6 +53,19 @@ def serve_synthetic_shop() -> None:
     target.serve_shop(Path(config["folder"]), config["port"], truth)
 
 
+def running_elsewhere(manifest: dict[str, Any]) -> list[str]:
+    """Return the targets of a run that the benchmark did not start or stop."""
+    texts = manifest.get("target_texts", manifest["targets"])
+    named = zip(manifest["targets"], texts, strict=False)
+    return [name for name, text in named if "=" in text]
+
+
+def remote_generators(manifest: dict[str, Any]) -> dict[str, Any] | None:
+    """Return a manifest's description of remote load generators, if it has any."""
+    pool: dict[str, Any] | None = manifest.get("generators")
+    return pool if pool and pool["where"] == "workers of a scheduler" else None
+
+
 class ThinnedPlan(Sequence[Any]):
     """A sequence of planned client sessions that yields only a random fraction of them
     when iterated. That fraction, `share`, may be changed at any time.

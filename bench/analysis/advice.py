@@ -285,9 +285,7 @@ def is_chain(result: RunResult, target: TargetResult) -> bool:
     """
     if target.descriptor is not None:
         return target.descriptor.world == "chain"
-    texts = result.manifest.get("target_texts", result.manifest["targets"])
-    asked = dict(zip(result.manifest["targets"], texts, strict=False))
-    text = str(asked.get(target.name, target.name))
+    text = result.record.text_of(target.name)
     return text.startswith("validators-") or "chain=" in text.partition("://")[0]
 
 
@@ -315,7 +313,7 @@ def liars_survived(descriptor: Descriptor) -> int:
 
 def is_verified(trial: TrialResult) -> bool:
     """Return whether the trial's clients verified the nodes' responses."""
-    return bool(trial.facts.get("reads") == PROVEN)
+    return trial.record.reads == PROVEN
 
 
 def unfit_of(result: RunResult, target: TargetResult) -> Unfit | None:

@@ -13,6 +13,7 @@ from chandlery.bench.analysis.outage import RECOVERED_S, Period
 from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.results.descriptor import DETECTION, PLACE, PRIMARY, STANDBY
+from chandlery.bench.results.records import DetectionTimeout
 
 TIMERS = {
     PRIMARY: ("lease",),
@@ -85,12 +86,17 @@ class Outage:
         return len(self.trial.orders.lost) if own is None else own
 
     @property
-    def detection(self) -> str | None:
-        """The timeout that detects this failure, such as "lease 20 s", if known."""
+    def timeout(self) -> DetectionTimeout | None:
+        """The timeout that detects this failure, if it is known."""
         software = self.target.descriptor.software if self.target.descriptor else {}
-        timers = self.trial.facts.get("detection") or software.get(DETECTION, "")
+        timeouts = self.trial.record.timeouts_or(software.get(DETECTION, ""))
         names = TIMERS.get(self.fault.role, ())
-        return next((t for t in timers.split(", ") if t.startswith(names)), None)
+        return next((one for one in timeouts if one.name.startswith(names)), None)
+
+    @property
+    def detection(self) -> str | None:
+        """That timeout as text, such as "lease 20 s"."""
+        return None if (timeout := self.timeout) is None else timeout.text
 
 
 def _periods_of(impact: CustomerImpact) -> Sequence[Period]:

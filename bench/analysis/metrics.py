@@ -61,7 +61,7 @@ def _cpu(trial: TrialResult) -> float | None:
 
 
 def _idle(trial: TrialResult) -> float | None:
-    cores: float | None = trial.facts.get("provisioning", {}).get(IDLE_CORES)
+    cores: float | None = trial.record.provisioning.get(IDLE_CORES)
     return cores
 
 

@@ -226,9 +226,7 @@ def _fixed_cost_s(samples: Sequence[_Sample], role: str) -> float:
 
 def _read_demand_s(scenario: Scenario, target: TargetResult) -> float:
     """Return the CPU seconds of the catalogue reads that accompany one order."""
-    measured = (
-        t.facts.get("provisioning", {}).get(SHELF_CPU_MS) for t in target.trials
-    )
+    measured = (t.record.provisioning.get(SHELF_CPU_MS) for t in target.trials)
     read_ms: float = next(filter(None, measured), 0.0)
     reads, orders = (
         sum(k.weight * k.steps.count(name) for k in scenario.sessions for name in names)

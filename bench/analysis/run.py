@@ -53,7 +53,7 @@ from chandlery.bench.analysis.trial import (
     merged_hits,
 )
 from chandlery.bench.errors import Exit, reading
-from chandlery.bench.results.allowance import Allowance, allowance_of
+from chandlery.bench.results.allowance import Allowance
 from chandlery.bench.results.descriptor import Descriptor, parse_descriptor
 from chandlery.bench.results.folder import (
     IDLE_CORES,
@@ -64,9 +64,14 @@ from chandlery.bench.results.folder import (
     RunFolder,
     plain,
     read_json,
+    read_typed,
     restored,
 )
 from chandlery.bench.results.history import read_trial
+from chandlery.bench.results.records import (
+    Manifest,
+    TargetRecord,
+)
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import (
@@ -175,6 +180,11 @@ class RunResult:
     """
 
     @property
+    def record(self) -> Manifest:
+        """`manifest`, typed and with the defaults of earlier releases."""
+        return Manifest.of(self.manifest, str(self.folder / MANIFEST))
+
+    @property
     def workload(self) -> WorkloadProfile:
         """The description of the workload that was run."""
         return self.scenario.workload
@@ -212,7 +222,7 @@ class RunResult:
     @property
     def allowance(self) -> Allowance:
         """The CPU that each server had during the load sweep."""
-        return allowance_of(self.manifest)
+        return self.record.allowance
 
     def is_crowded(self, load_name: str) -> bool:
         """Return whether the machine was too busy at a load to compare latencies."""
@@ -269,12 +279,13 @@ class RunResult:
 
 def analyse_run(folder: RunFolder) -> RunResult:
     """Compute all results of a run from its folder."""
-    manifest, scenario = _asked(folder.path)
-    targets = [analyse_target(folder, name, scenario) for name in manifest["targets"]]
+    manifest, scenario = read_request(folder.path)
+    names = Manifest.of(manifest, str(folder.path / MANIFEST)).targets
+    targets = [analyse_target(folder, name, scenario) for name in names]
     return RunResult(folder.path, manifest, scenario, targets)
 
 
-def _asked(path: Path) -> tuple[dict[str, Any], Scenario]:
+def read_request(path: Path) -> tuple[dict[str, Any], Scenario]:
     """Read a run's manifest and scenario."""
     manifest = read_json(path / MANIFEST)
     with reading(Exit.STORAGE):
@@ -287,8 +298,8 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     path = folder.path / "targets" / name
     if not (path / "target.json").exists():
         return TargetResult(name, None, "the run ended before it was started", None, [])
-    facts = read_json(path / "target.json")
-    stored = facts.get("descriptor")
+    record = read_typed(path / "target.json", TargetRecord, "is not a target's record")
+    stored = record.descriptor
     descriptor = None if stored is None else parse_descriptor(stored, name)
     trials, probes = read_trials(folder, name, scenario)
     trials += _torn(folder, name, scenario, trials)
@@ -297,12 +308,12 @@ def analyse_target(folder: RunFolder, name: str, scenario: Scenario) -> TargetRe
     return TargetResult(
         name,
         descriptor,
-        facts.get("missing"),
-        facts.get("start_s"),
+        record.missing,
+        record.start_s,
         trials,
         probes,
         knee_of(settled_rates(probes)),
-        _is_sweep_aborted(facts, scenario, probes),
+        _is_sweep_aborted(record, scenario, probes),
     )
 
 
@@ -311,22 +322,22 @@ SWEEP_FINISHED = "is_sweep_finished"
 
 
 def _is_sweep_aborted(
-    facts: dict[str, Any], scenario: Scenario, probes: Sequence[ProbeResult]
+    record: TargetRecord, scenario: Scenario, probes: Sequence[ProbeResult]
 ) -> bool:
     if scenario.knee is None or not probes:
         return False
-    if SWEEP_FINISHED in facts:
-        return not facts[SWEEP_FINISHED]
+    if record.is_sweep_finished is not None:
+        return not record.is_sweep_finished
     # Earlier releases recorded only the error that ended a sweep.
     has_more = next_rate(scenario.knee, settled_rates(probes)) is not None
-    return bool(facts.get("failures")) and has_more
+    return bool(record.failures) and has_more
 
 
 def _without_totals(trial: TrialResult) -> TrialResult:
     """Drop the sums over a target's components, because they would lack its external
     database. The figures of the single components remain.
     """
-    provisioning = dict(trial.facts.get("provisioning", {}))
+    provisioning = dict(trial.record.provisioning)
     for total in (IDLE_CORES, SHELF_CPU_MS):
         provisioning.pop(total, None)
     return replace(
@@ -365,7 +376,7 @@ def _torn(
     for number, path in folder.torn(name):
         raw = read_trial(path)
         own = own_scenario(scenario, name, raw.facts)
-        phases = own.phases.until(raw.facts["interrupted_s"])
+        phases = own.phases.until(raw.record.interrupted_s or 0.0)
         if phases.baseline_s <= 0:
             continue  # the trial was interrupted during its warm-up
         part = analyse_trial(raw, dataclasses.replace(own, phases=phases), number)
@@ -396,6 +407,7 @@ FACTS = (
     "interrupted_s",
     "sessions_per_s",
     "detection",
+    "timeouts",
 )
 """The keys of a trial's `facts` metadata that are kept when a run is published."""
 OPAQUE = ("workload", "operations", "facts")
@@ -452,7 +464,7 @@ def read_run(folder: RunFolder) -> RunResult:
     path = folder.path
     if not is_published(path):
         return analyse_run(folder)
-    manifest, scenario = _asked(path)
+    manifest, scenario = read_request(path)
     if (path / RESULTS).is_file():
         targets = restored(list[TargetResult], read_json(path / RESULTS)["targets"])
         targets = [_with_workload(one, scenario.workload) for one in targets]

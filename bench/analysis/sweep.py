@@ -15,10 +15,9 @@ the minimum queue length, which bursts do not raise).
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
-from typing import Any
 
 from chandlery.bench.analysis.cost import used
 from chandlery.bench.analysis.objective import PAUSE_SHARE, judge
@@ -36,7 +35,7 @@ from chandlery.bench.analysis.trial import (
     hits_of,
     observer_gates,
 )
-from chandlery.bench.results.allowance import SERVER_CORES
+from chandlery.bench.errors import BenchError, Exit
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.results.samples import NS_PER_S, Record
 from chandlery.bench.workload.scenario import KneeSearch, Scenario, probe_scenario
@@ -167,10 +166,12 @@ class ProbeResult:
 
 def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     """Judge whether the target sustained the rate of one load sweep measurement."""
-    rate = float(raw.facts["sessions_per_s"])
+    rate, given_up_s = raw.record.sessions_per_s, raw.record.given_up_s
+    if rate is None:
+        raise BenchError(f"probe {number} does not record its rate", Exit.STORAGE)
     probe = probe_scenario(scenario, rate)
-    objective, given_up_s = probe.objective, raw.facts.get("given_up_s")
-    end_s = probe.phases.load_s if given_up_s is None else float(given_up_s)
+    objective = probe.objective
+    end_s = probe.phases.load_s if given_up_s is None else given_up_s
     start_s = min(probe.phases.warmup_s, end_s)
     start_ns, end_ns = start_s * NS_PER_S, end_s * NS_PER_S
     seconds = max(end_s - start_s, 1e-9)
@@ -179,12 +180,7 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     all_orders = [r for r in raw.records if r.operation in workload.counted]
     orders = [r for r in all_orders if start_ns <= r.intended_ns < end_ns]
     good = sum(record.outcome == "ok" for record in orders)
-    latencies_ns = [r.latency_ns for r in orders if r.outcome != "failed"]
-    histogram = LatencyHistogram.of(latencies_ns)
-    quantile_ms = histogram.quantile_ms(objective.order_quantile)
-    planned = scenario.knee and scenario.knee.orders
-    if quantile_ms is None and planned and len(latencies_ns) >= planned / 2:
-        quantile_ms = rank_quantile_ms(latencies_ns, objective.order_quantile)
+    p50_ms, quantile_ms = _latencies_ms(orders, probe)
     judged = judge(objective, measured, raw.lag, workload)
     first, last = backlog_ends(raw.records, start_s, end_s)
     # Allow the load generator a scheduling delay of PAUSE_SHARE times the SLO's latency
@@ -192,7 +188,7 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
     limits = replace(USUAL, lag_p99_ms=PAUSE_SHARE * objective.order_latency_ms)
     checked = gates(raw, measured, probe.phases, limits)
     checked += observer_gates(raw, orders, objective)
-    reasons = _reasons(probe, raw.facts, (len(orders), good), quantile_ms)
+    reasons = _reasons(probe, given_up_s, (len(orders), good), quantile_ms)
     reasons = reasons or [*(judged.misses if judged.held is False else ())]
     if last - first > _backlog_max(len(measured), seconds, objective.order_latency_ms):
         reasons.append(f"backlog grew from {first:.0f} to {last:.0f} operations")
@@ -204,7 +200,7 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
         sessions_per_s=rate,
         offered_orders_per_s=len(orders) / seconds,
         goodput_orders_per_s=good / seconds,
-        order_p50_ms=histogram.quantile_ms(0.5),
+        order_p50_ms=p50_ms,
         order_quantile_ms=quantile_ms,
         backlog_first=first,
         backlog_last=last,
@@ -218,6 +214,20 @@ def judge_probe(raw: RawTrial, scenario: Scenario, number: int) -> ProbeResult:
         blocks_per_s=blocks / seconds,
         unit=terms_of(workload).rate,
     )
+
+
+def _latencies_ms(
+    orders: Sequence[Record], probe: Scenario
+) -> tuple[float | None, float | None]:
+    """Return the p50 latency, and the latency at the SLO's quantile."""
+    quantile = probe.objective.order_quantile
+    latencies_ns = [r.latency_ns for r in orders if r.outcome != "failed"]
+    histogram = LatencyHistogram.of(latencies_ns)
+    quantile_ms = histogram.quantile_ms(quantile)
+    planned = probe.knee and probe.knee.orders
+    if quantile_ms is None and planned and len(latencies_ns) >= planned / 2:
+        quantile_ms = rank_quantile_ms(latencies_ns, quantile)
+    return histogram.quantile_ms(0.5), quantile_ms
 
 
 def _completed_per_s(
@@ -236,7 +246,7 @@ def _completed_per_s(
 
 def _reasons(
     scenario: Scenario,
-    facts: Mapping[str, Any],
+    given_up_s: float | None,
     counts: tuple[int, int],
     quantile_ms: float | None,
 ) -> list[str]:
@@ -244,9 +254,9 @@ def _reasons(
     objective, many = scenario.objective, terms_of(scenario.workload).many
     name = f"p{objective.order_quantile * 100:g}"
     found = []
-    if facts.get("given_up_s") is not None:
+    if given_up_s is not None:
         found.append(
-            f"given up after {facts['given_up_s']:.0f} s: too many {many} took over "
+            f"given up after {given_up_s:.0f} s: too many {many} took over "
             f"{objective.order_latency_ms:g} ms"
         )
     if offered == 0 or good < GOODPUT_SHARE * offered:
@@ -303,7 +313,7 @@ def _cpu_use(
         return [], None
     first, last = samples[0], samples[-1]
     servers = [
-        ServerLoad(name, u.role, u.cpu_s / u.seconds, raw.facts.get(SERVER_CORES))
+        ServerLoad(name, u.role, u.cpu_s / u.seconds, raw.record.server_cores)
         for name, u in used(first, last).items()
     ]
     if "machine" not in first:

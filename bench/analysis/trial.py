@@ -42,12 +42,14 @@ from chandlery.bench.analysis.terms import (
     terms_of,
     why_not_audited,
 )
-from chandlery.bench.results.folder import HEAL_FAILED, HOST_SILENCE_S, INJECT_FAILED
+from chandlery.bench.results.folder import HEAL_FAILED, INJECT_FAILED
 from chandlery.bench.results.history import RawTrial, chosen
+from chandlery.bench.results.records import (
+    TrialRecord,
+)
 from chandlery.bench.results.samples import NS_PER_S, Record
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.scenario import (
-    DECLARED,
     HOURS,
     Objective,
     Phases,
@@ -107,8 +109,7 @@ def gates(
         default=0.0,
     )
     seconds = [line for line in raw.lag if _is_baseline(line["second"], phases)]
-    generators = raw.facts.get("generators")
-    loads = [one["load"] for one in generators or [raw.facts]]
+    loads = raw.record.loads
     count = len(loads)
     lag_ms = max(_lag_p99_ms(measured, seconds, own, count) for own in range(count))
     # After a stall, one sample can cover more than a second, so cap CPU use at one
@@ -136,7 +137,7 @@ def gates(
         ),
         Gate(
             "dropped arrivals",
-            max(_dropped_share(load) for load in loads),
+            max(load.dropped_share for load in loads),
             unsent_max,
             "of all",
         ),
@@ -152,11 +153,11 @@ def _disturbances(raw: RawTrial) -> list[Gate]:
         special.append(
             Gate("failed commands", len(failed), 0, "times", "; ".join(failed))
         )
-    if (silence_s := raw.facts.get(HOST_SILENCE_S)) is not None:
+    if (silence_s := raw.record.host_silence_s) is not None:
         special.append(Gate("silence of a host", silence_s, HOST_SILENCE_S_MAX, "s"))
     if raw.by_hand:
         special.append(Gate("parts touched by hand", raw.by_hand, 0, "times"))
-    if (end_s := raw.facts.get("interrupted_s")) is not None:
+    if (end_s := raw.record.interrupted_s) is not None:
         words = f"interrupted after {end_s:.0f} s of load: the trial is incomplete"
         special.append(Gate("interruptions", 1, 0, "times", words))
     return special
@@ -216,11 +217,6 @@ def _lag_p99_ms(
         rank_quantile_ms(mine, 0.99) or 0.0,
         rank_quantile_ms([lag * 1000 for lag in woken_us], 0.99) or 0.0,
     )
-
-
-def _dropped_share(load: dict[str, Any]) -> float:
-    arrivals = load["sessions"] + load["dropped"]
-    return load["dropped"] / arrivals if arrivals else 0.0
 
 
 def _is_baseline(second: int, phases: Phases) -> bool:
@@ -631,6 +627,11 @@ class TrialResult:
         return why_not_audited(self.workload)
 
     @property
+    def record(self) -> TrialRecord:
+        """`facts`, typed and with the defaults of earlier releases."""
+        return TrialRecord.of(self.facts)
+
+    @property
     def counted(self) -> OperationResult | None:
         """The results of the counted operations, or None if the trial has none."""
         return self.combined or self.operations.get(self.workload.counted[0])
@@ -643,7 +644,7 @@ class TrialResult:
     @property
     def interrupted_s(self) -> float | None:
         """The time at which the load was interrupted, or None for a complete trial."""
-        return self.facts.get("interrupted_s")
+        return self.record.interrupted_s
 
     @property
     def passes(self) -> bool:
@@ -657,7 +658,7 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     """Compute one trial's results. `scenario` must be the scenario of this trial, with
     its rate and faults, not that of the whole run.
     """
-    phases, workload = scenario.phases, scenario.workload
+    phases, workload, stored = scenario.phases, scenario.workload, raw.record
     baseline = in_phase(raw.records, scenario, "baseline")
     all_orders = chosen(raw.records, lambda r: r.operation in workload.counted)
     orders = in_phase(all_orders, scenario, "baseline")
@@ -665,12 +666,12 @@ def analyse_trial(raw: RawTrial, scenario: Scenario, number: int) -> TrialResult
     lost = None if verdict is None else set(verdict.lost)
     return TrialResult(
         number=number,
-        seed=raw.facts["seed"],
-        load_name=str(raw.facts.get("load_name", DECLARED.name)),
-        repetition=int(raw.facts.get("repetition", 1)),
+        seed=stored.seed,
+        load_name=stored.load_name,
+        repetition=stored.repetition,
         gates=gates(raw, baseline, phases, scenario.validity)
         + observer_gates(raw, orders, scenario.objective),
-        sessions=raw.facts["load"]["sessions"],
+        sessions=stored.load.sessions,
         offered_orders_per_s=len(orders) / phases.baseline_s,
         goodput_orders_per_s=_goodput_per_s(all_orders, phases),
         operations={
@@ -870,6 +871,6 @@ def _audit(
         return None, [Check(name, None, f"not audited: {reason}")]
     if raw.audit is not None:
         return run_checks(raw.records, raw.audit, workload)
-    reason = str(raw.facts.get("audit_error") or "no audit was kept")
-    is_excused = "interrupted_s" in raw.facts or raw.reasons(HEAL_FAILED)
+    reason = raw.record.audit_error or "no audit was kept"
+    is_excused = raw.record.interrupted_s is not None or raw.reasons(HEAL_FAILED)
     return None, [Check(name, None if is_excused else False, reason)]

@@ -198,9 +198,9 @@ def problems_of(result: RunResult) -> list[str]:
     incomplete.
     """
     lines = [
-        f"{lost['target']}, {lost['trial']} is INVALID and is not counted: the "
-        f"benchmark {lost['reason']}."
-        for lost in result.manifest.get("lost_workers", ())
+        f"{lost.target}, {lost.trial} is INVALID and is not counted: the "
+        f"benchmark {lost.reason}."
+        for lost in result.record.lost_workers
         if not result.is_valid
     ]
     for target in () if result.is_abridged else result.targets:

@@ -14,7 +14,7 @@ from chandlery.bench.analysis.sweep import ProbeResult
 from chandlery.bench.analysis.terms import terms_of
 from chandlery.bench.analysis.trial import ComponentCost, OperationResult, TrialResult
 from chandlery.bench.report.answer import answer
-from chandlery.bench.report.limits import executors, running_elsewhere
+from chandlery.bench.report.limits import executors
 from chandlery.bench.report.ratios import Pair, pairs
 from chandlery.bench.report.scaling import projection_figures
 from chandlery.bench.report.throughput import latency_limits, servers_of
@@ -27,15 +27,15 @@ OF_TRIAL = ("trial", "load", "repetition", "seed", "valid")
 def figures_of(result: RunResult) -> dict[str, Any]:
     """Return all results of a run as JSON data, by target and trial."""
     return {
-        "run": result.manifest["run"],
+        "run": result.record.run,
         "scenario": result.scenario.name,
         **_workload(result),
         "size": result.scenario.size,
-        "seed": result.manifest["seed"],
+        "seed": result.record.seed,
         "valid": result.is_valid,
         "checks_pass": result.passes,
         "complete": result.is_complete,
-        "left_out": result.manifest.get("left_out", []),
+        "left_out": [asdict(trial) for trial in result.record.left_out],
         "targets": [_target(result, target) for target in result.targets],
         "allowance": asdict(result.allowance),
         "projection": projection_figures(result),
@@ -115,7 +115,7 @@ def _target(result: RunResult, target: TargetResult) -> dict[str, Any]:
 def _external(result: RunResult, target: TargetResult) -> dict[str, Any]:
     """Return what is known, and what was not measured, of an external target."""
     descriptor = target.descriptor
-    if descriptor is None or target.name not in running_elsewhere(result.manifest):
+    if descriptor is None or target.name not in result.record.external_targets:
         return {}
     is_unknown = is_trust_unknown(descriptor)
     return {
@@ -144,6 +144,7 @@ def _throughput(
 
 
 def _outage(outage: Outage) -> dict[str, Any]:
+    timeout = outage.timeout if outage.trial.record.timeouts else None
     return {
         "trial": outage.trial.number,
         "valid": outage.trial.is_valid,
@@ -152,6 +153,7 @@ def _outage(outage: Outage) -> dict[str, Any]:
         "outage_s": outage.seconds,
         **_some(outage, "last_affected_s longest_stall_s"),
         **_some(outage, "observed_s orders_lost detection"),
+        **({} if timeout is None else {"detection_s": timeout.seconds}),
         "offered_orders_per_s": outage.trial.offered_orders_per_s,
         **_some(outage.impact, "buyers blocked left"),
     }
@@ -216,7 +218,7 @@ def _trial(trial: TrialResult) -> dict[str, Any]:
         "blocks": _blocks(trial),
         "machine": _some(trial.busy, "cores target_cores generator_cores other_cores"),
         "faults": [_fault(fault) for fault in trial.faults],
-        "provisioning": trial.facts.get("provisioning", {}),
+        "provisioning": trial.record.provisioning,
         **({"places": [asdict(p) for p in trial.places]} if trial.places else {}),
     }
 

@@ -27,8 +27,7 @@ Hosts = Mapping[str, Mapping[str, Any]]
 
 def cluster_of(result: RunResult) -> dict[str, Any] | None:
     """Return the manifest's description of the cluster, or None if there was none."""
-    cluster: dict[str, Any] | None = result.manifest.get("cluster")
-    return cluster
+    return result.record.cluster
 
 
 def hardware(cluster: Mapping[str, Any]) -> str:

@@ -3,7 +3,6 @@ the report, and the rest further down.
 """
 
 from collections.abc import Iterator
-from typing import Any
 
 from chandlery.bench.analysis.advice import is_trust_unknown, is_verified, validators_of
 from chandlery.bench.analysis.failover import Experiment, experiments_of
@@ -26,7 +25,7 @@ from chandlery.bench.results.document import (
     percent,
     plural,
 )
-from chandlery.bench.results.folder import BY_COMMAND, ELSEWHERE, SHELF_CPU_MS
+from chandlery.bench.results.folder import BY_COMMAND, SHELF_CPU_MS
 
 MAIN_LIMITS_MAX = 5
 EXECUTORS = {"native": "native executor", "pyevm": "py-evm"}
@@ -98,9 +97,7 @@ def _serious(result: RunResult) -> Iterator[str]:
 
 def _of_external(result: RunResult) -> Iterator[str]:
     """Yield the limits that external targets imposed, and what is unknown of them."""
-    external = [
-        t for t in result.measured if t.name in running_elsewhere(result.manifest)
-    ]
+    external = [t for t in result.measured if t.name in result.record.external_targets]
     for target in external:
         hits = [
             f"its {hit.limit} limit {plural(hit.requests, 'time')} ({hit.message})"
@@ -127,16 +124,16 @@ def _of_external(result: RunResult) -> Iterator[str]:
 
 
 def _releases(result: RunResult) -> Iterator[str]:
-    if later := [one["chandlery"] for one in result.manifest.get("resumed_with", ())]:
+    if later := [one.chandlery for one in result.record.resumed_with]:
         yield (
-            f"The run began with chandlery {result.manifest['packages']['chandlery']} "
+            f"The run began with chandlery {result.record.packages['chandlery']} "
             f"and was resumed with {listed(later)}, so it measured different releases."
         )
 
 
 def _machines(result: RunResult) -> str:
-    machine = f"one machine with {plural(result.manifest['machine']['cores'], 'core')}"
-    remote, far = running_elsewhere(result.manifest), remote_generators(result.manifest)
+    machine = f"one machine with {plural(result.record.machine.cores, 'core')}"
+    remote, far = result.record.external_targets, result.record.remote_generators
     if not remote and far is None:
         delay = "emulated" if result.scenario.sites else "no"
         return (
@@ -146,9 +143,7 @@ def _machines(result: RunResult) -> str:
     if remote:
         parts.append(f"{listed(remote)} ran on unknown hardware, without restarts")
     if far is not None:
-        parts.append(
-            f"latency includes the network to {far['count']} remote generators"
-        )
+        parts.append(f"latency includes the network to {far.count} remote generators")
     return f"{'; '.join(parts)}."
 
 
@@ -194,23 +189,6 @@ def _not_measured(result: RunResult) -> list[str]:
     return absent
 
 
-def running_elsewhere(manifest: dict[str, Any]) -> list[str]:
-    """Return the names of the externally managed deployments, which the benchmark
-    measured but did not start or stop.
-    """
-    texts = manifest.get("target_texts", manifest["targets"])
-    named = zip(manifest["targets"], texts, strict=False)
-    return [name for name, text in named if "=" in text]
-
-
-def remote_generators(manifest: dict[str, Any]) -> dict[str, Any] | None:
-    """Return the run manifest's description of the remote load generators. Return None
-    if the load was generated on the local machine.
-    """
-    pool: dict[str, Any] | None = manifest.get("generators")
-    return pool if pool is not None and pool["where"] == ELSEWHERE else None
-
-
 def executors(target: TargetResult) -> list[str]:
     """Return the names of a chain's block executors, as its nodes report them."""
     if target.descriptor is None or target.descriptor.world != "chain":
@@ -226,9 +204,9 @@ def executors(target: TargetResult) -> list[str]:
 
 def _left_out(result: RunResult) -> Iterator[str]:
     by_reason: dict[str, list[str]] = {}
-    for cell in result.manifest.get("left_out", []):
-        what = f"{cell['target']} {cell['load']} {cell['repetition']}"
-        by_reason.setdefault(str(cell["reason"]), []).append(what)
+    for trial in result.record.left_out:
+        what = f"{trial.target} {trial.load} {trial.repetition}"
+        by_reason.setdefault(trial.reason, []).append(what)
     for reason, cells in by_reason.items():
         yield f"{plural(len(cells), 'trial')} not run ({reason}): {listed(cells)}."
 
@@ -259,7 +237,7 @@ def remarks(result: RunResult) -> list[str]:
                 f"{target.name}: clients verify responses through a gateway, which "
                 f"takes {cost} ms of their CPU per transaction, including reads."
             )
-        if read_ms := target.shown.facts.get("provisioning", {}).get(SHELF_CPU_MS):
+        if read_ms := target.shown.record.provisioning.get(SHELF_CPU_MS):
             reads.append(f"{target.name} {number(read_ms)} ms")
     if reads:
         read = "catalogue read" if result.workload.is_builtin else "read"
@@ -307,7 +285,7 @@ def _of_targets(result: RunResult) -> list[str]:
                 "an outage counts from the start of the inject command, which took up "
                 f"to {milliseconds(1000 * max(took_s))}"
             )
-        if shown.cost is None and target.name not in running_elsewhere(result.manifest):
+        if shown.cost is None and target.name not in result.record.external_targets:
             texts.append("CPU and disk were not measured")
         for text in texts:
             names.setdefault(text, {})[target.name] = None
@@ -372,15 +350,15 @@ def scheduling_sentence(result: RunResult) -> str:
     generators, also describe their clock offsets.
     """
     trials = [trial for target in result.measured for trial in target.trials]
-    names = {str(t.facts.get("generator_scheduling", "unknown")) for t in trials}
+    names = {t.record.generator_scheduling for t in trials}
     text = f"Scheduling policy of the load generator: {listed(sorted(names))}."
-    if (pool := result.manifest.get("generators")) is None:
+    if (pool := result.record.generators) is None:
         return text
-    each = [one for trial in trials for one in trial.facts.get("generators", ())]
-    offset_ms = max((abs(one["clock_offset_ms"]) for one in each), default=0.0)
-    known_ms = max((one["clock_known_to_ms"] for one in each), default=0.0)
+    each = [one for trial in trials for one in trial.record.generators or ()]
+    offset_ms = max((abs(one.clock_offset_ms) for one in each), default=0.0)
+    known_ms = max((one.clock_known_to_ms for one in each), default=0.0)
     return (
-        f"The load came from {plural(pool['count'], 'generator')} ({pool['where']}). "
+        f"The load came from {plural(pool.count, 'generator')} ({pool.where}). "
         f"Clock offsets of up to {milliseconds(offset_ms)}, known to within "
         f"{milliseconds(known_ms)}, were corrected. {text}"
     )
@@ -390,21 +368,21 @@ def calibration_sentence(result: RunResult) -> str:
     """Return a sentence about the load generator's maximum request rate. The sentence
     also says how close the busiest trial came to that maximum.
     """
-    found = result.manifest.get("calibration")
+    found = result.record.calibration
     if found is None:
         return "The load generator's client was not calibrated in this run."
     busiest = max(
         (trial.requests_per_s_max for t in result.measured for trial in t.trials),
         default=0.0,
     )
-    count = (result.manifest.get("generators") or {"count": 1})["count"]
+    count = pool.count if (pool := result.record.generators) else 1
     where = " on the coordinating machine" if cluster_of(result) else ""
     return (
         f"Against a null server{where}, the client ({result.scenario.client}) sends "
-        f"{number(found['requests_per_cpu_s'])} requests per CPU second, with a "
-        f"latency of {milliseconds(found['floor_ms_p50'])} (p99 "
-        f"{milliseconds(found['floor_ms_p99'])}). The busiest second of any trial had "
+        f"{number(found.requests_per_cpu_s)} requests per CPU second, with a "
+        f"latency of {milliseconds(found.floor_ms_p50)} (p99 "
+        f"{milliseconds(found.floor_ms_p99)}). The busiest second of any trial had "
         f"{number(busiest)} requests, "
-        f"{percent(busiest / (count * found['requests_per_cpu_s']))} of that rate on "
+        f"{percent(busiest / (count * found.requests_per_cpu_s))} of that rate on "
         f"{plural(count, 'core')}."
     )

@@ -118,15 +118,15 @@ def machine_of(manifest: Mapping[str, Any]) -> str:
 
 def _conditions(result: RunResult) -> str:
     manifest, cluster = result.manifest, cluster_of(result)
-    local = machine_of(manifest), manifest["machine"]["kernel"]
+    local = machine_of(manifest), result.record.machine.kernel
     return " · ".join(
         [
             *[f"Workload {result.workload.name}"] * (not result.workload.is_builtin),
             f"Scenario {result.scenario.name}",
             release_of(manifest),
             *([hardware(cluster)] if cluster else local),
-            time.strftime("%Y-%m-%d", time.gmtime(manifest["started_at"])),
-            f"seed {manifest['seed']}",
+            time.strftime("%Y-%m-%d", time.gmtime(result.record.started_at)),
+            f"seed {result.record.seed}",
         ]
     )
 

@@ -40,7 +40,6 @@ from chandlery.bench.report.limits import (
     calibration_sentence,
     limits_of,
     main_limits,
-    running_elsewhere,
     scheduling_sentence,
 )
 from chandlery.bench.report.ratios import ratio_table
@@ -114,16 +113,16 @@ def sections_of(result: RunResult, shared: Collection[str] = ()) -> list[Section
         projection_section(result),
         _sweep(result),
         _medians(result),
-        _faults(result),
+        failures_section(result),
         Section("Single points of failure", spof.blocks_of_run(result.folder)),
         _waits(result),
         _costs(result),
-        _unserved(result),
-        _orders(result),
+        failed_operations_section(result),
+        audit_section(result),
         Section("Trust", [Text(trust), trust_table(result)], published=not shared),
         Section("Further limits", [Bullets(further)], published=True),
-        Section("Rejected trials", [_rejected(result)], published=True),
-        _method(result),
+        Section("Rejected trials", [rejected_table(result)], published=True),
+        method_section(result),
     ]
 
 
@@ -136,10 +135,10 @@ def _setting(result: RunResult) -> Table:
         trials = target.at(result.load_names[0]) or [target.shown]
         descriptor, cores = (
             target.descriptor,
-            f"all {result.manifest['machine']['cores']}",
+            f"all {result.record.machine.cores}",
         )
         if descriptor is not None:
-            is_remote = target.name in running_elsewhere(result.manifest)
+            is_remote = target.name in result.record.external_targets
             fewer = "unknown" if is_remote else FEWER.get(descriptor.rung, cores)
             cores = descriptor.software.get(CORES, fewer)
         roles = {c.role for c in descriptor.components} if descriptor else set()
@@ -186,7 +185,7 @@ def unserved_of(target: TargetResult) -> list[Failure]:
     )
 
 
-def _unserved(result: RunResult) -> Section:
+def failed_operations_section(result: RunResult) -> Section:
     """Return the section that lists failed operations by reason."""
     rows: list[Row] = [
         [
@@ -217,7 +216,7 @@ def _why(failure: Failure) -> str:
     return OWN * failure.is_own + failure.reason
 
 
-def _faults(result: RunResult) -> Section:
+def failures_section(result: RunResult) -> Section:
     experiments, rows = experiments_of(result), list[Row]()
     has_writes = bool(result.workload.writes)
     for experiment in experiments:
@@ -309,11 +308,11 @@ def _fault_row(name: str, fault: FaultTimeline) -> Row:
         Cell("none" if last_s is None else f"after {seconds(last_s)}", last_s or 0.0),
         _recovered(recovery.availability_rto_s if recovery else None),
         _recovered(recovery.performance_rto_s if recovery else None),
-        _time(fault.slowest_order_ms),
+        time_cell(fault.slowest_order_ms),
         Cell(f"{fault.shoppers_served:,} of {fault.shoppers:,}", fault.shoppers_served),
-        _share(fault.worst_second_share),
-        _share(fault.worst_10_s_share),
-        _share(fault.worst_60_s_share),
+        share_cell(fault.worst_second_share),
+        share_cell(fault.worst_10_s_share),
+        share_cell(fault.worst_60_s_share),
     ]
 
 
@@ -361,8 +360,8 @@ def _sweep(result: RunResult) -> Section:
                 [
                     target.name,
                     *map(number_cell, rates),
-                    *map(_time, latencies),
-                    _share(share and round(share, 2)),
+                    *map(time_cell, latencies),
+                    share_cell(share and round(share, 2)),
                     _busiest(probe),
                     found,
                 ]
@@ -454,12 +453,12 @@ def _latency_row(name: str, label: str, operation: OperationResult) -> Row:
     accepted = operation.accepted
     return [
         *(name, label, number_cell(operation.count)),
-        _count(operation.failed + operation.unknown),
+        error_count_cell(operation.failed + operation.unknown),
         number_cell(operation.retried),
-        *[_time(operation.latency.quantiles_ms[q]) for q in QUANTILES],
-        _time(operation.latency.max_ms),
-        _time(operation.service.quantiles_ms[0.5]),
-        _time(accepted.quantiles_ms[0.5] if accepted else None),
+        *[time_cell(operation.latency.quantiles_ms[q]) for q in QUANTILES],
+        time_cell(operation.latency.max_ms),
+        time_cell(operation.service.quantiles_ms[0.5]),
+        time_cell(accepted.quantiles_ms[0.5] if accepted else None),
     ]
 
 
@@ -495,10 +494,10 @@ def count_cell(
     """
     if None in verdicts:
         return Cell(terms.unaudited, None, "bad")
-    return _count(sum(len(getattr(one, kind)) for one in verdicts))
+    return error_count_cell(sum(len(getattr(one, kind)) for one in verdicts))
 
 
-def _orders(result: RunResult) -> Section:
+def audit_section(result: RunResult) -> Section:
     is_shop, rows = result.workload.is_builtin, list[Row]()
     title = "Order audit" if is_shop else "Audit"
     if not is_shop and not any(t.orders for one in result.measured for t in one.trials):
@@ -556,7 +555,7 @@ def repetition_of(target: TargetResult, trial: TrialResult) -> TrialResult | Non
     return next((one for one in later if (one.load_name, one.repetition) == key), None)
 
 
-def _rejected(result: RunResult) -> Table:
+def rejected_table(result: RunResult) -> Table:
     rows: list[Row] = []
     for target in result.measured:
         for trial in (trial for trial in target.trials if not trial.is_valid):
@@ -564,15 +563,15 @@ def _rejected(result: RunResult) -> Table:
             again = repetition_of(target, trial)
             then = "no" if again is None else f"as trial {again.number}"
             rows.append([target.name, str(trial.number), trial.load_name, why, then])
-    resumed = "yes" if result.manifest.get("resumed") else "no"
+    resumed = "yes" if result.record.resumed else "no"
     rows += [
-        [lost["target"], lost["trial"], NOT_AVAILABLE, lost["reason"], resumed]
-        for lost in result.manifest.get("lost_workers", ())
+        [lost.target, lost.trial, NOT_AVAILABLE, lost.reason, resumed]
+        for lost in result.record.lost_workers
     ]
     return Table(("target", "trial", "load", "reason", "repeated"), rows)
 
 
-def _method(result: RunResult) -> Section:
+def method_section(result: RunResult) -> Section:
     primary = ", ".join(_primary_names(result))
     machine = "Coordinating machine" if cluster_of(result) else "Machine"
     return Section(
@@ -649,7 +648,7 @@ def _machine_table(result: RunResult) -> Table:
     rows: list[Row] = [
         *([name.replace("_", " "), str(value)] for name, value in machine.items()),
         ["fsync of 4 KiB", f"median {number(fsync['median'])} ms, {worst}"],
-        *([f"package {name}", v] for name, v in result.manifest["packages"].items()),
+        *([f"package {name}", v] for name, v in result.record.packages.items()),
         *(
             [f"{target.name}: {name}", version]
             for target in result.targets
@@ -667,21 +666,21 @@ def _provisioning(result: RunResult) -> Table:
         for target in result.measured
         for name, value in {
             "start_s": target.start_s,
-            **target.shown.facts.get("provisioning", {}),
+            **target.shown.record.provisioning,
         }.items()
     ]
     return Table(("target", "figure", "value"), rows)
 
 
-def _time(value_ms: float | None) -> Cell:
+def time_cell(value_ms: float | None) -> Cell:
     return Cell(milliseconds(value_ms), -1.0 if value_ms is None else value_ms)
 
 
-def _share(share: float | None) -> Cell:
+def share_cell(share: float | None) -> Cell:
     return Cell(percent(share), -1.0 if share is None else share)
 
 
-def _count(value: int) -> Cell:
+def error_count_cell(value: int) -> Cell:
     return Cell(f"{value:,}", float(value), "bad" if value else "")
 
 
@@ -709,7 +708,7 @@ def places_section(result: RunResult) -> Section:
         return Section(PLACES, [])
     table = places_table(result)
     trials = (trial for target in result.measured for trial in target.trials)
-    is_real = all(trial.facts.get("links") == PACKETS for trial in trials)
+    is_real = all(trial.record.links == PACKETS for trial in trials)
     meaning = PLACES_MEANING + LINKS[PACKETS if is_real else RELAY]
     blocks: list[Block] = [table, Text(meaning, "soft"), _map(result, table)]
     blocks += [Bullets(standing_lines(result)), _distances(result)]

@@ -47,7 +47,7 @@ from enum import Enum
 from functools import cache
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin
+from typing import Any, TypeVar, Union, get_args, get_origin
 
 import orjson
 
@@ -275,8 +275,18 @@ def read_typed(path: Path, kind: Any, what: str) -> Any:
     """Read a JSON file as type `kind`. If the content does not fit, raise BenchError
     with `what` in its message.
     """
-    data = read_json(path)
+    return as_typed(read_json(path), kind, f"{path} {what}")
+
+
+T = TypeVar("T")
+
+
+def as_typed(data: Any, kind: type[T], problem: str) -> T:
+    """Convert JSON data to type `kind`. If it does not fit, raise BenchError with a
+    message that begins with `problem`.
+    """
     try:
-        return restored(kind, data)
+        value: T = restored(kind, data)
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise BenchError(f"{path} {what}: {shown_error(error)}", Exit.STORAGE) from None
+        raise BenchError(f"{problem}: {shown_error(error)}", Exit.STORAGE) from None
+    return value

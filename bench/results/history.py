@@ -28,6 +28,7 @@ from chandlery.bench.results.folder import (
     read_json,
     read_typed,
 )
+from chandlery.bench.results.records import TrialRecord
 from chandlery.bench.results.samples import (
     NS_PER_S,
     Attempt,
@@ -257,6 +258,11 @@ class RawTrial:
     facts: dict[str, Any]
     by_hand: int = 0
     """Number of times that a user manually injected or undid a fault in the trial."""
+
+    @property
+    def record(self) -> TrialRecord:
+        """`facts`, typed and with the defaults of earlier releases."""
+        return TrialRecord.of(self.facts)
 
     def reasons(self, event: str) -> list[str]:
         """Return the reason of each event with this name."""
