@@ -15,8 +15,10 @@ from pathlib import Path
 
 from chandlery.bench.analysis.failover import experiments_of
 from chandlery.bench.analysis.metrics import BY_NAME, values_of
-from chandlery.bench.analysis.run import RunResult, TargetResult, read_run
+from chandlery.bench.analysis.published import read_run
+from chandlery.bench.analysis.run import RunResult, TargetResult
 from chandlery.bench.report.answer import plain_name
+from chandlery.bench.report.audit import count_cell
 from chandlery.bench.report.charts import SCALING_SVG
 from chandlery.bench.report.headline import (
     FAULT_NAMES,
@@ -26,6 +28,7 @@ from chandlery.bench.report.headline import (
     outage_cell,
 )
 from chandlery.bench.report.limits import limits_of
+from chandlery.bench.report.method import repetition_of
 from chandlery.bench.report.page import (
     headline_charts,
     machine_of,
@@ -33,7 +36,7 @@ from chandlery.bench.report.page import (
     publish,
     release_of,
 )
-from chandlery.bench.report.sections import QUESTION, count_cell, repetition_of
+from chandlery.bench.report.sections import QUESTION
 from chandlery.bench.report.throughput import allowance_sentence, throughput_cell
 from chandlery.bench.report.trust import trust_table
 from chandlery.bench.results.document import (

@@ -25,9 +25,9 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import IO, Any
 
-from chandlery.bench.analysis.run import FIGURES
-from chandlery.bench.commands.runs import conditions
+from chandlery.bench.analysis.published import FIGURES
 from chandlery.bench.errors import BenchError, Exit
+from chandlery.bench.report.difference import conditions
 from chandlery.bench.results.folder import MANIFEST, read_json, write_json
 from chandlery.bench.results.machine import machine_facts, package_versions
 from chandlery.bench.running.campaign import expected_minutes

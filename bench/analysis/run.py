@@ -1,13 +1,11 @@
-"""Computes the results of a whole run, from its samples or from its published files.
+"""Computes the results of a whole run from its samples.
 
-    result = read_run(RunFolder.open(path))  # every requested target, missing ones too
-    median_interval(values_of(result.targets[0].at("low"), BY_NAME["cpu_ms_per_order"]))
+    result = analyse_run(RunFolder.open(path))  # every target, missing ones too
+    values_of(result.targets[0].at("low"), result.metrics["cpu_ms_per_order"])
 
 Each trial contributes one value to a metric, because confidence intervals describe the
-variation between trials. A published page is computed from the manifest.json,
-scenario.toml and results.json in its folder. Older published runs have only
-figures.json, with each trial's medians and the load sweep. Their results have
-`is_abridged` set.
+variation between trials. The workload is known only by its stored profile, so none of
+its code is executed.
 """
 
 import dataclasses
@@ -19,15 +17,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import orjson
-
 from chandlery.bench.analysis.metrics import Metric, metrics_of
-from chandlery.bench.analysis.objective import Judgement, Served
-from chandlery.bench.analysis.statistics import (
-    QUANTILES,
-    LatencyHistogram,
-    summarize,
-)
+from chandlery.bench.analysis.observations import LimitHit, merged_hits
 from chandlery.bench.analysis.sweep import (
     Capacity,
     ProbeResult,
@@ -41,17 +32,7 @@ from chandlery.bench.analysis.terms import (
     Terms,
     terms_of,
 )
-from chandlery.bench.analysis.trial import (
-    Busy,
-    ComponentCost,
-    Cost,
-    Gate,
-    LimitHit,
-    OperationResult,
-    TrialResult,
-    analyse_trial,
-    merged_hits,
-)
+from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.errors import Exit, reading
 from chandlery.bench.results.allowance import Allowance
 from chandlery.bench.results.descriptor import Descriptor, parse_descriptor
@@ -62,10 +43,8 @@ from chandlery.bench.results.folder import (
     SHELF_CPU_MS,
     TRIAL,
     RunFolder,
-    plain,
     read_json,
     read_typed,
-    restored,
 )
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.records import (
@@ -75,13 +54,11 @@ from chandlery.bench.results.records import (
 from chandlery.bench.workload.profile import WorkloadProfile
 from chandlery.bench.workload.reading import parse_scenario
 from chandlery.bench.workload.scenario import (
-    Objective,
     Scenario,
     faults_for,
     loads_of,
     own_scenario,
 )
-from chandlery.bench.workload.shop import SHOP
 from chandlery.common.documents import read_text
 
 CROWDED_SHARE = 0.5
@@ -394,201 +371,3 @@ def capacity_of(
     if target.is_sweep_aborted:
         return None
     return capacity_from(target.probes, result.scenario.orders_per_session, latency_ms)
-
-
-RESULTS = "results.json"
-FIGURES = "figures.json"
-FACTS = (
-    "reads",
-    "links",
-    "provisioning",
-    "generator_scheduling",
-    "generators",
-    "interrupted_s",
-    "sessions_per_s",
-    "detection",
-    "timeouts",
-)
-"""The keys of a trial's `facts` metadata that are kept when a run is published."""
-OPAQUE = ("workload", "operations", "facts")
-"""The keys of a trial whose values are not searched for time series."""
-
-
-def save_results(result: RunResult, folder: Path) -> None:
-    """Write results.json. To keep it small, time series are left out, except for the
-    throughput in trials with faults.
-    """
-    targets = [
-        replace(
-            target,
-            trials=[
-                replace(
-                    trial,
-                    order_points=[],
-                    goodput_per_second=trial.goodput_per_second if trial.faults else [],
-                )
-                for trial in target.trials
-            ],
-        )
-        for target in result.targets
-    ]
-    data = {"schema": 1, "targets": _without_curves(plain(targets))}
-    (folder / RESULTS).write_bytes(orjson.dumps(data) + b"\n")
-
-
-def _without_curves(data: Any) -> Any:
-    """Remove the time series, and the workload, which the manifest describes."""
-    if isinstance(data, list):
-        return [_without_curves(item) for item in data]
-    if not isinstance(data, dict):
-        return data
-    slim = {name: _without_curves(v) for name, v in data.items() if name not in OPAQUE}
-    slim.update((name, []) for name in ("curve", "final_s") if name in slim)
-    if "windows" in slim:
-        slim["windows"] = slim["windows"][-1:]
-    if "operations" in data:  # Its keys are the user's names, and may be any of these.
-        operations = data["operations"].items()
-        slim["operations"] = {name: _without_curves(one) for name, one in operations}
-    if "facts" in data:
-        slim["facts"] = {n: data["facts"][n] for n in FACTS if n in data["facts"]}
-    return slim
-
-
-def is_published(path: Path) -> bool:
-    """Return whether a folder holds a run's results without its samples."""
-    return (path / FIGURES).is_file() and not (path / "targets").is_dir()
-
-
-def read_run(folder: RunFolder) -> RunResult:
-    """Return the results of a run, from its samples or its published files."""
-    path = folder.path
-    if not is_published(path):
-        return analyse_run(folder)
-    manifest, scenario = read_request(path)
-    if (path / RESULTS).is_file():
-        targets = restored(list[TargetResult], read_json(path / RESULTS)["targets"])
-        targets = [_with_workload(one, scenario.workload) for one in targets]
-        return RunResult(path, manifest, scenario, [*map(_by_majority, targets)])
-    targets = [
-        _by_majority(_abridged(target, scenario.objective))
-        for target in read_json(path / FIGURES)["targets"]
-    ]
-    return RunResult(path, manifest, scenario, targets, is_abridged=True)
-
-
-def _with_workload(target: TargetResult, workload: WorkloadProfile) -> TargetResult:
-    trials = [replace(trial, workload=workload) for trial in target.trials]
-    return replace(target, trials=trials)
-
-
-def _by_majority(target: TargetResult) -> TargetResult:
-    """Recompute the maximum sustained rate in a target's published results.
-
-    A rate counts as sustained only if most of its measurements passed. Results
-    published by earlier releases accepted a rate after a single pass.
-    """
-    return replace(target, knee_sessions_per_s=knee_of(settled_rates(target.probes)))
-
-
-def _abridged(figures: dict[str, Any], objective: Objective) -> TargetResult:
-    """Rebuild a target's results from figures.json. In that file, each metric has a
-    list with one value per valid trial, in trial order.
-    """
-    seen: dict[str, int] = {}
-    trials = []
-    for facts in figures["trials"]:
-        if facts["valid"]:
-            place = seen[facts["load"]] = seen.get(facts["load"], -1) + 1
-            values = {
-                name: metric["values"][place]
-                for name, metric in figures["medians"][facts["load"]].items()
-                if place < len(metric["values"])
-            }
-            trials.append(_trial_of(facts, values, objective))
-    return TargetResult(
-        figures["name"],
-        None,
-        figures["missing"],
-        figures["start_s"],
-        trials,
-        [_probe_of(number, probe) for number, probe in enumerate(figures["probes"], 1)],
-        figures["knee_sessions_per_s"],
-    )
-
-
-def _trial_of(
-    facts: dict[str, Any], values: dict[str, float], objective: Objective
-) -> TrialResult:
-    """Rebuild a trial from its published values, leaving the other fields empty.
-
-    The SLO counts as missed if the published latency is too high. Otherwise the SLO
-    verdict is unknown, because the success rate was not published.
-    """
-    waits = {q: values.get(f"order_latency_ms_p{q * 100:g}") for q in QUANTILES}
-    looks = {q: values.get(f"browse_latency_ms_p{q * 100:g}") for q in QUANTILES}
-    waited_ms = waits.get(objective.order_quantile)
-    is_late = waited_ms is not None and waited_ms > objective.order_latency_ms
-    none = Served(0, 0, None)
-    why = "too many orders waited too long" if is_late else "only medians were kept"
-    cpu_ms = values.get("cpu_ms_per_order")
-    part = ComponentCost("all", "", (cpu_ms or 0.0) / 1000, 0, 0, cpu_ms, None)
-    return TrialResult(
-        number=facts["trial"],
-        seed=facts["seed"],
-        load_name=facts["load"],
-        repetition=facts["repetition"],
-        gates=[],
-        sessions=0,
-        offered_orders_per_s=0.0,
-        goodput_orders_per_s=values["goodput_orders_per_s"],
-        operations={
-            name: _operation_of(name, latencies)
-            for names, latencies in ((SHOP.counted, waits), ([SHOP.main_read], looks))
-            for name in names
-        },
-        journey=_operation_of("journey", {}),
-        shopper_success_share=0.0,
-        cost=None if cpu_ms is None else Cost(0.0, 1, (part,)),
-        faults=[],
-        orders=None,
-        checks=[],
-        goodput_per_second=[],
-        order_points=[],
-        load_s=0.0,
-        requests_per_s_max=0.0,
-        blocks=None,
-        busy=Busy(None, None, None, ()),
-        facts={},
-        objective=Judgement(False if is_late else None, none, none, (why,)),
-        failures=[],
-    )
-
-
-def _operation_of(name: str, waits: dict[float, float | None]) -> OperationResult:
-    empty = summarize(LatencyHistogram())
-    latency = replace(empty, quantiles_ms={**empty.quantiles_ms, **waits})
-    return OperationResult(
-        name, 0, 0, 0, 0, 0, latency, empty, None, LatencyHistogram()
-    )
-
-
-def _probe_of(number: int, probe: dict[str, Any]) -> ProbeResult:
-    """Rebuild one fixed-rate measurement from figures.json.
-
-    That file does not say which validity check an invalid measurement failed. Such a
-    measurement therefore gets a placeholder for the failed check.
-    """
-    failed = [] if probe["valid"] else [Gate("generator", 1.0, 0.0, "")]
-    return ProbeResult(
-        number=number,
-        sessions_per_s=probe["sessions_per_s"],
-        offered_orders_per_s=probe["offered_orders_per_s"],
-        goodput_orders_per_s=probe["goodput_orders_per_s"],
-        order_p50_ms=None,
-        order_quantile_ms=probe["order_quantile_ms"],
-        backlog_first=0.0,
-        backlog_last=0.0,
-        given_up_s=None,
-        gates=failed,
-        reasons=probe["reasons"],
-    )

@@ -21,18 +21,17 @@ from statistics import median
 
 from chandlery.bench.analysis.cost import used
 from chandlery.bench.analysis.objective import PAUSE_SHARE, judge
+from chandlery.bench.analysis.observations import LimitHit, hits_of
 from chandlery.bench.analysis.statistics import LatencyHistogram, rank_quantile_ms
 from chandlery.bench.analysis.terms import (
     SHOP_TERMS,
     terms_of,
 )
-from chandlery.bench.analysis.trial import (
+from chandlery.bench.analysis.validity import (
     OBSERVER_LAG,
     USUAL,
     Gate,
-    LimitHit,
     gates,
-    hits_of,
     observer_gates,
 )
 from chandlery.bench.errors import BenchError, Exit

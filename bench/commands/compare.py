@@ -23,8 +23,6 @@ from chandlery.bench.cluster import placing
 from chandlery.bench.cluster.launch import open_cluster
 from chandlery.bench.cluster.preflight import ClusterPlan, preflight
 from chandlery.bench.commands.runs import (
-    conditions,
-    differences,
     headed,
     read_result,
     write_report,
@@ -63,6 +61,7 @@ from chandlery.bench.load.workers import (
     worker_settings,
 )
 from chandlery.bench.progress import Terminal
+from chandlery.bench.report.difference import conditions, differences
 from chandlery.bench.report.throughput import allowance_sentence
 from chandlery.bench.results.allowance import ALLOWANCE, Allowance, allowance_of
 from chandlery.bench.results.descriptor import (

@@ -8,11 +8,12 @@ from chandlery.bench.analysis.advice import is_trust_unknown, liars_survived
 from chandlery.bench.analysis.failover import Outage, outages_of
 from chandlery.bench.analysis.faults import FaultTimeline
 from chandlery.bench.analysis.metrics import METERED, Metric, interval_of, values_of
+from chandlery.bench.analysis.resources import ComponentCost
 from chandlery.bench.analysis.run import RunResult, TargetResult, capacity_of
 from chandlery.bench.analysis.statistics import LatencySummary
 from chandlery.bench.analysis.sweep import ProbeResult
 from chandlery.bench.analysis.terms import terms_of
-from chandlery.bench.analysis.trial import ComponentCost, OperationResult, TrialResult
+from chandlery.bench.analysis.trial import OperationResult, TrialResult
 from chandlery.bench.report.answer import answer
 from chandlery.bench.report.limits import executors
 from chandlery.bench.report.ratios import Pair, pairs

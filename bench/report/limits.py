@@ -12,7 +12,8 @@ from chandlery.bench.analysis.statistics import (
     chance_apart,
     ranks_among,
 )
-from chandlery.bench.analysis.trial import Busy, TrialResult
+from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.analysis.validity import Busy
 from chandlery.bench.report.hosts import cluster_caveats, cluster_of
 from chandlery.bench.report.ratios import pairs
 from chandlery.bench.report.throughput import allowance_caveat

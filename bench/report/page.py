@@ -21,14 +21,14 @@ from textwrap import wrap
 from typing import Any
 
 from chandlery.bench.analysis.cost import COST_FILE
-from chandlery.bench.analysis.run import (
+from chandlery.bench.analysis.published import (
     FIGURES,
     RESULTS,
-    RunResult,
     is_published,
     read_run,
     save_results,
 )
+from chandlery.bench.analysis.run import RunResult
 from chandlery.bench.report.answer import advice_of, answer, is_smoke_run, problems_of
 from chandlery.bench.report.charts import (
     PUBLISHED_SVGS,
@@ -42,8 +42,9 @@ from chandlery.bench.report.headline import headline_table
 from chandlery.bench.report.hosts import cluster_of, hardware
 from chandlery.bench.report.limits import main_limits
 from chandlery.bench.report.markdown import escape_markdown, map_text
+from chandlery.bench.report.regions import place_lines
 from chandlery.bench.report.scaling import is_scaling_run, scaling_chart, scaling_table
-from chandlery.bench.report.sections import place_lines, sections_of
+from chandlery.bench.report.sections import sections_of
 from chandlery.bench.results.descriptor import drawing_of
 from chandlery.bench.results.document import (
     Block,

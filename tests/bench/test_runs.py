@@ -11,14 +11,9 @@ from chandlery.bench.analysis.cost import COST_FILE, CostResult, load_prices, sa
 from chandlery.bench.analysis.metrics import BY_NAME
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.statistics import Finding, Interval, Verdict
-from chandlery.bench.commands.runs import (
-    Difference,
-    conditions,
-    conditions_of,
-    differences,
-    exit_code_of,
-)
 from chandlery.bench.errors import BenchError, Exit
+from chandlery.bench.report.difference import Difference, conditions, differences
+from chandlery.bench.report.gate import conditions_of, exit_code_of
 from chandlery.bench.results.folder import RunFolder, read_json, write_json
 from tests.bench.analysis.test_cost import demand
 from tests.bench.made_run import make_run, make_series

@@ -12,9 +12,9 @@ from chandlery.bench.analysis.projection import (
     projections_of,
     validations_of,
 )
+from chandlery.bench.analysis.resources import ComponentCost, Cost
 from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.analysis.sweep import ServerLoad, knee_of, settled_rates
-from chandlery.bench.analysis.trial import ComponentCost, Cost
 from chandlery.bench.report.answer import answer, problems_of
 from chandlery.bench.report.figures import figures_of
 from chandlery.bench.report.page import publish, summary_lines

@@ -11,7 +11,7 @@ from chandlery.bench.analysis.run import (
     knee_of,
     settled_rates,
 )
-from chandlery.bench.analysis.trial import Gate
+from chandlery.bench.analysis.validity import Gate
 from tests.bench.made_run import make_series
 from tests.bench.report.test_headline import cell
 

@@ -13,7 +13,7 @@ from chandlery.bench.analysis.sweep import (
     judge_probe,
     rate_after,
 )
-from chandlery.bench.analysis.trial import Gate
+from chandlery.bench.analysis.validity import Gate
 from chandlery.bench.results.allowance import SERVER_CORES
 from chandlery.bench.results.history import RawTrial
 from chandlery.bench.targets.synthetic_target import OrderQueue, Truth

@@ -2,7 +2,8 @@
 
 import pytest
 
-from chandlery.bench.analysis.trial import baseline_cost, blocks_of
+from chandlery.bench.analysis.observations import blocks_of
+from chandlery.bench.analysis.resources import baseline_cost
 from chandlery.bench.results.history import RawTrial
 from tests.bench.made_run import record
 

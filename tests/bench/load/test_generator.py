@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from chandlery.bench.analysis.trial import gates
+from chandlery.bench.analysis.validity import gates
 from chandlery.bench.clients.interface import Answer, Operation, Progress
 from chandlery.bench.load import generator as module
 from chandlery.bench.load.generator import (

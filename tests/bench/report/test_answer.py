@@ -10,12 +10,12 @@ import pytest
 from chandlery.bench.analysis.metrics import BY_NAME, interval_of, pooled, values_of
 from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.analysis.statistics import Finding
-from chandlery.bench.analysis.trial import Gate
+from chandlery.bench.analysis.validity import Gate
 from chandlery.bench.report.answer import answer
+from chandlery.bench.report.failures import unserved_of
 from chandlery.bench.report.figures import figures_of
 from chandlery.bench.report.page import page_of, summary_lines, write_page
 from chandlery.bench.report.ratios import pair_of
-from chandlery.bench.report.sections import unserved_of
 from chandlery.bench.report.trust import colluders_needed, quorum, trust_of, weakness
 from chandlery.bench.results.descriptor import parse_descriptor
 from chandlery.bench.workload.scenario import Load

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from chandlery.bench.analysis.advice import Case
-from chandlery.bench.analysis.run import RunResult, analyse_run, read_run
+from chandlery.bench.analysis.published import read_run
+from chandlery.bench.analysis.run import RunResult, analyse_run
 from chandlery.bench.report.answer import advice_of, answer
 from chandlery.bench.report.figures import figures_of
 from chandlery.bench.report.page import page_of, publish, summary_lines, write_page

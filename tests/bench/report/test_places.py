@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from chandlery.bench.analysis.advice import Death, death_of
+from chandlery.bench.analysis.regions import places_of
 from chandlery.bench.analysis.run import RunResult, analyse_run
-from chandlery.bench.analysis.trial import places_of
 from chandlery.bench.report.answer import answer
-from chandlery.bench.report.sections import (
+from chandlery.bench.report.regions import (
     LINKS,
     place_lines,
     places_section,

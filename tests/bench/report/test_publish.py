@@ -8,7 +8,8 @@ from statistics import mean
 
 import pytest
 
-from chandlery.bench.analysis.run import FIGURES, RESULTS, analyse_run, read_run
+from chandlery.bench.analysis.published import FIGURES, RESULTS, read_run
+from chandlery.bench.analysis.run import analyse_run
 from chandlery.bench.report.answer import ABRIDGED
 from chandlery.bench.report.charts import day_chart
 from chandlery.bench.report.figures import medians_of

@@ -1,0 +1,85 @@
+"""Summarizes the blocks and the target's limits that a trial's clients observed."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from statistics import median
+from typing import Any
+
+from chandlery.bench.results.history import RawTrial
+
+
+@dataclass(frozen=True, slots=True)
+class Blocks:
+    """The blocks that the client observed during the load. A block's time is when the
+    client had both the block and its receipts, in seconds since the start of the load.
+    """
+
+    final_s: list[float]
+    median_interval_s: float | None
+    longest_gap_s: float | None
+    longest_gap_from_s: float | None
+    largest: int
+    transactions: int
+    signed_anew: int
+    verifying_cpu_s: float | None = None
+    """CPU seconds used by the client-side proxy that verifies node responses, if any.
+    """
+
+
+def blocks_of(observations: list[dict[str, Any]], load_s: float) -> Blocks | None:
+    """Summarize the blocks that became final during the load, if there are any."""
+    seen = sorted(
+        (line["final_ns"] / 1e9, line["transactions"])
+        for line in observations
+        if "final_ns" in line and 0 <= line["final_ns"] / 1e9 <= load_s
+    )
+    if not seen:
+        return None
+    moments = [moment for moment, _ in seen]
+    gaps = [(after - before, before) for before, after in pairwise(moments)]
+    longest = max(gaps, default=None)
+    return Blocks(
+        moments,
+        median(gap for gap, _ in gaps) if gaps else None,
+        None if longest is None else longest[0],
+        None if longest is None else longest[1],
+        max(count for _, count in seen),
+        sum(count for _, count in seen),
+        sum(line.get("signed_anew", 0) for line in observations),
+        _spent(observations, load_s),
+    )
+
+
+def _spent(observations: list[dict[str, Any]], load_s: float) -> float | None:
+    samples = [
+        line["verifying_cpu_s"]
+        for line in observations
+        if "verifying_cpu_s" in line and 0 <= line["at_ns"] / 1e9 <= load_s
+    ]
+    return max(samples) - min(samples) if samples else None
+
+
+@dataclass(frozen=True, slots=True)
+class LimitHit:
+    """The number of requests of a load that one limit of the target refused, delayed or
+    split, and the first of its messages.
+    """
+
+    limit: str
+    requests: int
+    message: str
+
+
+def merged_hits(hits: Iterable[LimitHit]) -> list[LimitHit]:
+    """Add up the requests that hit the same limit."""
+    found: dict[str, LimitHit] = {}
+    for hit in hits:
+        first = found.get(hit.limit, replace(hit, requests=0))
+        found[hit.limit] = replace(first, requests=first.requests + hit.requests)
+    return list(found.values())
+
+
+def hits_of(raw: RawTrial) -> list[LimitHit]:
+    """Return the limits that a trial's load hit, over all load generators."""
+    return merged_hits(LimitHit(**line) for line in raw.observations if "limit" in line)

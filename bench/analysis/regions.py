@@ -1,0 +1,70 @@
+"""Computes a trial's latencies and served sessions for each geographic site."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from chandlery.bench.analysis.statistics import (
+    LatencyHistogram,
+)
+from chandlery.bench.results.samples import Record
+from chandlery.bench.workload.scenario import (
+    Scenario,
+)
+from chandlery.bench.workload.schedule import shard_of
+
+
+@dataclass(frozen=True, slots=True)
+class PlaceResult:
+    """The results for the customers at one geographic site.
+
+    Latencies are from before any fault, and are None with too few samples.
+    `after_fault` counts the sessions from the first fault on. `served_after` counts how
+    many of those sessions fully succeeded.
+    """
+
+    name: str
+    orders: int
+    look_ms: float | None
+    order_ms: float | None
+    order_p95_ms: float | None
+    after_fault: int
+    served_after: int
+
+
+def places_of(
+    records: Sequence[Record],
+    baseline: Sequence[Record],
+    scenario: Scenario,
+    first_fault_s: float | None,
+) -> list[PlaceResult]:
+    """Return one result for each site of the scenario."""
+    count, look, order = len(scenario.sites), "read", "measured"
+    group_of = {scenario.workload.main_read: look}
+    group_of |= dict.fromkeys(scenario.workload.counted, order)
+    waits = {
+        (site, operation): LatencyHistogram()
+        for site in range(count)
+        for operation in (look, order)
+    }
+    for record in baseline if count else ():
+        key = shard_of(record.customer, count), group_of.get(record.operation, "other")
+        if key in waits and record.outcome != "failed":
+            waits[key].record(record.latency_ns)
+    visits: list[dict[int, bool]] = [{} for _ in range(count)]
+    for record in records if count and first_fault_s is not None else ():
+        if record.final_ns >= (first_fault_s or 0.0) * 1e9:
+            seen = visits[shard_of(record.customer, count)]
+            is_served = record.outcome == "ok" and seen.get(record.session, True)
+            seen[record.session] = is_served
+    return [
+        PlaceResult(
+            site.name,
+            waits[number, order].count,
+            waits[number, look].quantile_ms(0.5),
+            waits[number, order].quantile_ms(0.5),
+            waits[number, order].quantile_ms(0.95),
+            len(visits[number]),
+            sum(visits[number].values()),
+        )
+        for number, site in enumerate(scenario.sites)
+    ]

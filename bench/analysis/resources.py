@@ -1,0 +1,109 @@
+"""Computes the CPU time and disk writes of a trial's components.
+
+Resource use is measured over the baseline, the steady phase before any fault. All of it
+is attributed to the workload's counted operations, which the fields call orders.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+from chandlery.bench.analysis.cost import used
+from chandlery.bench.results.history import RawTrial
+from chandlery.bench.workload.profile import WorkloadProfile
+from chandlery.bench.workload.shop import SHOP
+
+
+@dataclass(frozen=True, slots=True)
+class ComponentCost:
+    """One component's resource use between two samples, and per order."""
+
+    name: str
+    role: str
+    cpu_s: float
+    written_bytes: float
+    rss_bytes: int
+    cpu_ms_per_order: float | None
+    written_bytes_per_order: float | None
+    sent_bytes_per_order: float | None = None
+    """The TCP payload sent to other hosts, which is measured only on a cluster."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cost:
+    """All components' resource use during the measured phase before any fault.
+    `seconds` is the length of that phase. `is_partial` means that the target also has
+    an external database, whose use is unknown. There are then no totals per order.
+    """
+
+    seconds: float
+    orders: int
+    components: tuple[ComponentCost, ...]
+    is_partial: bool = False
+    blocks: int = 0
+    """Number of blocks that a chain finalized in that phase."""
+
+    @property
+    def cpu_s(self) -> float:
+        """CPU seconds of all components."""
+        return sum(component.cpu_s for component in self.components)
+
+    @property
+    def cpu_ms_per_order(self) -> float | None:
+        """The CPU milliseconds per order of all components, or None without orders."""
+        if self.is_partial or not self.orders:
+            return None
+        return self.cpu_s * 1000 / self.orders
+
+    @property
+    def written_bytes_per_order(self) -> float | None:
+        """The bytes written per order by all components, or None without orders."""
+        if self.is_partial or not self.orders:
+            return None
+        return sum(c.written_bytes for c in self.components) / self.orders
+
+
+def baseline_cost(raw: RawTrial, workload: WorkloadProfile = SHOP) -> Cost | None:
+    """Return the resource use and the number of completed orders in the measured phase
+    before any fault. Return None if its first or last resource sample is missing.
+    """
+    edges = baseline_edges(raw)
+    if edges is None:
+        return None
+    first, last = edges
+    orders = sum(
+        record.operation in workload.counted
+        and record.outcome == "ok"
+        and first["at_ns"] <= record.final_ns < last["at_ns"]
+        for record in raw.records
+    )
+    rss_bytes = {c["name"]: c["rss_bytes"] for c in last["components"]}
+    components = tuple(
+        ComponentCost(
+            name,
+            usage.role,
+            usage.cpu_s,
+            usage.written_bytes,
+            rss_bytes[name],
+            usage.cpu_per_order(orders, 1000) if orders else None,
+            usage.written_bytes / orders if orders else None,
+            usage.sent_bytes / orders
+            if orders and usage.sent_bytes is not None
+            else None,
+        )
+        for name, usage in used(first, last).items()
+    )
+    blocks = sum(
+        first["at_ns"] <= line.get("final_ns", -1) < last["at_ns"]
+        for line in raw.observations
+    )
+    seconds = (last["at_ns"] - first["at_ns"]) / 1e9
+    return Cost(seconds, orders, components, blocks=blocks)
+
+
+def baseline_edges(raw: RawTrial) -> tuple[dict[str, Any], dict[str, Any]] | None:
+    """Return the resource samples taken at the start and end of the measured phase
+    before any fault, or None if either is missing.
+    """
+    by_label = {line["label"]: line for line in raw.components if line["components"]}
+    first, last = by_label.get("baseline_start"), by_label.get("baseline_end")
+    return None if first is None or last is None else (first, last)

@@ -1,0 +1,19 @@
+"""Sortable table cells that several sections of a report use."""
+
+from chandlery.bench.results.document import (
+    Cell,
+    milliseconds,
+    percent,
+)
+
+
+def time_cell(value_ms: float | None) -> Cell:
+    return Cell(milliseconds(value_ms), -1.0 if value_ms is None else value_ms)
+
+
+def share_cell(share: float | None) -> Cell:
+    return Cell(percent(share), -1.0 if share is None else share)
+
+
+def error_count_cell(value: int) -> Cell:
+    return Cell(f"{value:,}", float(value), "bad" if value else "")

@@ -1,0 +1,151 @@
+"""Builds a report's sections on rejected trials and on how the run was made."""
+
+from collections.abc import Sequence
+
+from chandlery.bench.analysis.run import RunResult, TargetResult
+from chandlery.bench.analysis.terms import (
+    has_other_reads,
+)
+from chandlery.bench.analysis.trial import TrialResult
+from chandlery.bench.report.hosts import cluster_of
+from chandlery.bench.report.limits import (
+    calibration_sentence,
+    scheduling_sentence,
+)
+from chandlery.bench.results.document import (
+    FIGURE_NAMES,
+    NOT_AVAILABLE,
+    Cell,
+    Code,
+    Folded,
+    Row,
+    Section,
+    Table,
+    Text,
+    number,
+    number_cell,
+)
+
+
+def repetition_of(target: TargetResult, trial: TrialResult) -> TrialResult | None:
+    """Return the trial that repeated an invalid trial, or None if there was none."""
+    key = trial.load_name, trial.repetition
+    later = (one for one in target.trials if one.number > trial.number)
+    return next((one for one in later if (one.load_name, one.repetition) == key), None)
+
+
+def rejected_table(result: RunResult) -> Table:
+    rows: list[Row] = []
+    for target in result.measured:
+        for trial in (trial for trial in target.trials if not trial.is_valid):
+            why = "; ".join(gate.sentence for gate in trial.gates if not gate.holds)
+            again = repetition_of(target, trial)
+            then = "no" if again is None else f"as trial {again.number}"
+            rows.append([target.name, str(trial.number), trial.load_name, why, then])
+    resumed = "yes" if result.record.resumed else "no"
+    rows += [
+        [lost.target, lost.trial, NOT_AVAILABLE, lost.reason, resumed]
+        for lost in result.record.lost_workers
+    ]
+    return Table(("target", "trial", "load", "reason", "repeated"), rows)
+
+
+def method_section(result: RunResult) -> Section:
+    primary = ", ".join(_primary_names(result))
+    machine = "Coordinating machine" if cluster_of(result) else "Machine"
+    return Section(
+        "Method",
+        [
+            Text(f"Primary metrics, declared before the run: {primary}."),
+            Text(f"{calibration_sentence(result)} {scheduling_sentence(result)}"),
+            Folded("Trials", [_trial_table(result)]),
+            Folded("Validity gates", [_gate_table(result)]),
+            Folded(f"{machine} and versions", [_machine_table(result)]),
+            Folded("Provisioning", [_provisioning(result)]),
+            Folded("Scenario", [Code(result.scenario.source)]),
+        ],
+        published=True,
+    )
+
+
+def _primary_names(result: RunResult) -> list[str]:
+    """Name the scenario's primary metrics that apply to the workload."""
+    workload, terms, names = result.workload, result.terms, FIGURE_NAMES
+    if not workload.is_builtin:
+        names = names | {
+            "place_order_latency_ms": f"{terms.one} latency",
+            "browse_latency_ms": "read latency" * has_other_reads(workload),
+            "cpu_ms_per_order": f"CPU per {terms.one}",
+            "orders_lost": f"{terms.many} lost" * bool(workload.writes),
+        }
+    return [names[name] for name in result.scenario.primary if names[name]]
+
+
+def _trial_table(result: RunResult) -> Table:
+    """Return a table of all trials, with the reasons for rejecting invalid ones."""
+    rows: list[Row] = []
+    for target in result.measured:
+        for trial in target.trials:
+            bad = [gate.sentence for gate in trial.gates if not gate.holds]
+            failed = [check.name for check in trial.checks if check.passed is False]
+            rows.append(
+                [
+                    *(target.name, number_cell(trial.number), trial.load_name),
+                    *(number_cell(trial.repetition), str(trial.seed)),
+                    _verdict("INVALID", bad, "valid"),
+                    _verdict("FAILED", failed, "pass"),
+                ]
+            )
+    header = ("target", "trial", "load", "repetition", "seed", "measurement", "checks")
+    return Table(header, rows)
+
+
+def _verdict(bad: str, reasons: Sequence[str], good: str) -> Cell:
+    if reasons:
+        return Cell(f"{bad}: {'; '.join(reasons)}", None, "bad")
+    return Cell(good, None, "good")
+
+
+def _gate_table(result: RunResult) -> Table:
+    rows: list[Row] = [
+        [
+            *(target.name, str(trial.number), gate.name),
+            *(f"{number(value)} {gate.unit}" for value in (gate.found, gate.allowed)),
+            Cell("holds", None, "good") if gate.holds else Cell("INVALID", None, "bad"),
+        ]
+        for target in result.measured
+        for trial in target.trials
+        for gate in trial.gates
+    ]
+    return Table(("target", "trial", "gate", "found", "allowed", "verdict"), rows)
+
+
+def _machine_table(result: RunResult) -> Table:
+    machine = dict(result.manifest["machine"])
+    fsync = machine.pop("fsync_ms")
+    worst = f"worst of 40 {number(fsync['worst'])} ms"
+    rows: list[Row] = [
+        *([name.replace("_", " "), str(value)] for name, value in machine.items()),
+        ["fsync of 4 KiB", f"median {number(fsync['median'])} ms, {worst}"],
+        *([f"package {name}", v] for name, v in result.record.packages.items()),
+        *(
+            [f"{target.name}: {name}", version]
+            for target in result.targets
+            if target.descriptor is not None
+            for name, version in target.descriptor.software.items()
+        ),
+    ]
+    return Table(("what", "value"), rows, sortable=False)
+
+
+def _provisioning(result: RunResult) -> Table:
+    """Return a table of each target's startup time and provisioning statistics."""
+    rows: list[Row] = [
+        [target.name, name, number(value)]
+        for target in result.measured
+        for name, value in {
+            "start_s": target.start_s,
+            **target.shown.record.provisioning,
+        }.items()
+    ]
+    return Table(("target", "figure", "value"), rows)
