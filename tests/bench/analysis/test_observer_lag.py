@@ -1,0 +1,49 @@
+"""Tests of trials and probes in which a chain's block observer fell behind."""
+
+import pytest
+
+from chandlery.bench.analysis.sweep import capacity_from, judge_probe
+from chandlery.bench.analysis.trial import analyse_trial
+from chandlery.bench.analysis.validity import OBSERVER_LAG
+from chandlery.bench.results.history import RawTrial
+from chandlery.bench.workload.reading import find_scenario, load_scenario
+from tests.bench.made_run import ORDERS_PER_S, SCENARIO, record
+
+FACTS = {"seed": 1, "sessions_per_s": 20.0, "load": {"sessions": 600, "dropped": 0}}
+
+
+def samples(latency_ms: float, *histograms: list[list[float]]) -> RawTrial:
+    records = [record(number, latency_ms) for number in range(60 * ORDERS_PER_S)]
+    observations = [{"observer_lags_ms": histogram} for histogram in histograms]
+    return RawTrial(records, [], [], [], observations, None, FACTS)
+
+
+@pytest.mark.parametrize(
+    ("histograms", "is_valid"),
+    [
+        ([], True),
+        ([[]], True),
+        ([[[5, 95], [9000, 5]]], True),
+        ([[[5, 80], [9000, 20]]], False),
+        ([[[9000, 20]], [[5, 80]]], False),
+    ],
+)
+def test_a_trial_is_invalid_if_over_a_tenth_of_its_receipts_were_read_late(
+    histograms: list[list[list[float]]], is_valid: bool
+) -> None:
+    trial = analyse_trial(samples(10, *histograms), SCENARIO, 1)
+    assert trial.is_valid is is_valid
+    for gate in (gate for gate in trial.gates if not gate.holds):
+        assert gate.name == OBSERVER_LAG
+        assert "observer fell behind" in gate.sentence
+
+
+def test_a_probe_that_missed_because_of_the_observer_is_no_upper_bound() -> None:
+    scenario = load_scenario(find_scenario("standard"))
+    slow = judge_probe(samples(9000, [[5, 100]]), scenario, 1)
+    assert slow.is_valid
+    assert not slow.sustained
+    behind = judge_probe(samples(9000, [[8000, 100]]), scenario, 1)
+    assert not behind.is_valid
+    assert "observer fell behind" in behind.verdict
+    assert capacity_from([behind], 1.0) is None
