@@ -130,6 +130,7 @@ def configure(parser: argparse.ArgumentParser) -> None:
             "sustained", help="measure the order throughput of a running network"
         )
     )
+    _example_command(commands)
     _run_commands(commands)
     report = commands.add_parser("report", help="regenerate a run's report")
     report.add_argument(
@@ -153,6 +154,20 @@ def configure(parser: argparse.ArgumentParser) -> None:
             "spof", help="find single points of failure by breaking each component"
         )
     )
+
+
+def _example_command(commands: "argparse._SubParsersAction[Any]") -> None:
+    example = commands.add_parser(
+        "example", help="copy an example workload, with its contract and its service"
+    )
+    example.add_argument(
+        "folder",
+        nargs="?",
+        type=Path,
+        default="tokens",
+        help="the directory for the files (default: tokens)",
+    )
+    example.set_defaults(run=_by("commands.example"))
 
 
 def _run_commands(commands: "argparse._SubParsersAction[Any]") -> None:

@@ -16,7 +16,14 @@ import pytest
 from chandlery.central_baseline.manifests.image import dockerfile, image
 
 ROOT = Path(__file__).resolve().parent.parent
-PACKAGES = ("bench", "central_baseline", "chandlery_common", "node", "shop_contract")
+PACKAGES = (
+    "bench",
+    "central_baseline",
+    "chandlery_common",
+    "examples",
+    "node",
+    "shop_contract",
+)
 NATIVE = ROOT / "node/execution/rust"  # a separate distribution
 LINK = re.compile(r"\]\(([^)\s]+)\)")
 

@@ -10,7 +10,7 @@ from chandlery.bench.targets.spec import TargetSpec, application_errors
 from chandlery.common.showing import shown_url
 
 DURABILITY = (
-    "acknowledged means that the service returned a status below 400; what it has "
+    "acknowledged means that the service returned a 2xx status; what it has "
     "stored by then is a matter of the service"
 )
 

@@ -181,16 +181,6 @@ def parse_target(text: str) -> TargetSpec:
     )
 
 
-def with_application(spec: TargetSpec, application: Application | None) -> TargetSpec:
-    """Return the target with a user's application, or with the shop for None. Raises
-    BenchError if the target cannot run it.
-    """
-    spec = replace(spec, application=application)
-    for error in application_errors([spec]):
-        raise BenchError(error)
-    return spec
-
-
 def application_errors(specs: Iterable[TargetSpec]) -> list[str]:
     """Return one message for each target that cannot run its application."""
     reasons = {spec.name: _why_not_runnable(spec) for spec in specs}

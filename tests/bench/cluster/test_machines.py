@@ -305,3 +305,20 @@ def test_a_host_that_is_silent_for_a_while_invalidates_only_that_trial(
     disturbed, repeated = found["targets"][0]["trials"]
     assert (disturbed["valid"], repeated["valid"]) == (False, True)
     assert disturbed["gates"]["silence of a host"]["found"] > 5
+
+
+@pytest.mark.long
+def test_workload_and_its_service_reach_the_hosts(cluster: Machines) -> None:
+    scenario(cluster, BRIEF % 8)
+    cluster.run(1, "chandlery bench example tokens")
+    compare = f"{COMPARE} --workload tokens/workload.py --target redundant"
+    cluster.run(1, f"{compare} --target validators-4")
+    for target in figures(cluster)["targets"]:
+        trial = target["trials"][-1]
+        assert trial["orders"]["lost"] == 0 < trial["orders"]["acknowledged"]
+        assert trial["cost"]["cpu_ms_per_order"] > 0
+    assert cluster.leftovers() == []
+
+    workload = cluster.folder(1) / "tokens/workload.py"
+    workload.write_text(workload.read_text().replace("python ", "no-such-runtime "))
+    assert "the service needs no-such-runtime" in cluster.run(1, compare, 2).stderr

@@ -3,6 +3,7 @@
 import json
 import os
 import socket
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,8 @@ from chandlery.bench.targets.launch import Child, Launcher, TargetError, up_comm
 from chandlery.bench.targets.remote import make_launcher
 from chandlery.bench.targets.spec import (
     TargetSpec,
+    application_errors,
     parse_target,
-    with_application,
     with_detection,
 )
 from chandlery.bench.workload.profile import Application
@@ -25,7 +26,7 @@ SERVICE = Application(Path(), ("node", "server.js"))
 
 
 def target(text: str, application: Application | None = SERVICE) -> TargetSpec:
-    return with_application(parse_target(text), application)
+    return replace(parse_target(text), application=application)
 
 
 @pytest.mark.parametrize(
@@ -41,8 +42,8 @@ def target(text: str, application: Application | None = SERVICE) -> TargetSpec:
 def test_target_that_cannot_run_the_application_is_refused_with_the_reason(
     text: str, application: Application | None, reason: str
 ) -> None:
-    with pytest.raises(BenchError, match=reason):
-        target(text, application)
+    (error,) = application_errors([target(text, application), target("redundant")])
+    assert reason in error
 
 
 @pytest.mark.parametrize(

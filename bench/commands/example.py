@@ -1,0 +1,32 @@
+"""`chandlery bench example` copies the example of a workload into a folder."""
+
+import argparse
+import shlex
+from importlib.resources import files
+
+from chandlery.bench.errors import BenchError
+
+EXAMPLE = files("chandlery") / "examples" / "tokens"
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Copy the example's files, unless that would overwrite a changed file."""
+    folder = arguments.folder
+    contents = {
+        folder / source.name: source.read_bytes()
+        for source in sorted(EXAMPLE.iterdir(), key=lambda source: source.name)
+        if source.is_file()
+    }
+    try:
+        for path, content in contents.items():
+            if path.exists() and path.read_bytes() != content:
+                raise BenchError(f"{path} already exists; name another folder")
+        folder.mkdir(parents=True, exist_ok=True)
+        for path, content in contents.items():
+            path.write_bytes(content)
+            print(path)
+    except OSError as error:
+        raise BenchError(f"{error.filename} cannot be used: {error.strerror}") from None
+    workload = shlex.quote(str(folder / "workload.py"))
+    print(f"Run it with: chandlery compare --workload {workload}")
+    return 0
