@@ -41,7 +41,7 @@ start_sessions_per_s = 20
 sessions_per_s_min = 2
 sessions_per_s_max = 20
 measured_s = 3
-orders = 10
+orders = 20
 order_quantile = 0.5
 """
 
