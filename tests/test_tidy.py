@@ -131,6 +131,16 @@ CONTRACT_TOOLS = {
         "node.execution",
     )
 }
+KNOW_THE_SHOP = (
+    *("bench/shop/", "bench/workload/shop.py", "bench/teaching/"),
+    *("bench/commands/sustained.py", "bench/running/browser.py"),
+    # These start the shop, or imitate it.
+    *("bench/targets/launch.py", "bench/targets/synthetic_target.py"),
+)
+SHOP_FACTORY_IMPORT = "bench/load/factory.py", "bench.shop.factory"
+SHOP_WORDS = re.compile(
+    r"candle|\b(place_order|read_profile|change_address)\b|^(browse|track)$", re.I
+)
 
 
 class Source:
@@ -269,6 +279,22 @@ def both_backends_serve_http_with_aiohttp_alone(source: Source) -> Iterator[str]
         yield "it parses HTTP itself; serve every request from an aiohttp handler"
 
 
+def only_the_shops_workload_knows_the_shop(source: Source) -> Iterator[str]:
+    """Docstrings may use the shop as an example, and released metric keys remain."""
+    if source.package != "bench" or source.name.startswith(KNOW_THE_SHOP):
+        return
+    for module in source.imports:
+        is_factory = (source.name, module) == SHOP_FACTORY_IMPORT
+        if module.startswith(("bench.shop", "shop_contract")) and not is_factory:
+            yield f"it imports {module}"
+    docstrings = [s.value for s in source.statements if isinstance(s, ast.Expr)]
+    for item in ast.walk(source.tree):
+        if not isinstance(item, ast.Constant) or item in docstrings:
+            continue
+        if word := SHOP_WORDS.search(str(item.value)):
+            yield f"line {item.lineno} names the shop's {word[0]}"
+
+
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     functions_fit_a_screen,
     nothing_is_imported_by_a_former_name,
@@ -279,6 +305,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     pure_modules_neither_act_nor_depend_on_chance,
     simulation_never_touches_a_socket_library,
     both_backends_serve_http_with_aiohttp_alone,
+    only_the_shops_workload_knows_the_shop,
 )
 
 

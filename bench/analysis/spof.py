@@ -195,12 +195,12 @@ def usual_p99s(
 def with_loss(
     verdicts: Mapping[str, OperationVerdict], lost: Sequence[str]
 ) -> dict[str, OperationVerdict]:
-    """Return the verdicts, with that of `place_order` changed to "loses data" if any
+    """Return the verdicts, with that of the shop's order changed to "loses data" if any
     order was lost.
     """
     found = dict(verdicts)
-    if lost and "place_order" in found:
-        found["place_order"] = replace(found["place_order"], word=Impact.LOSES)
+    if lost and ORDER in found:
+        found[ORDER] = replace(found[ORDER], word=Impact.LOSES)
     return found
 
 

@@ -41,6 +41,7 @@ from chandlery.bench.running.session import (
     steady_load,
 )
 from chandlery.bench.targets.spec import parse_local_targets
+from chandlery.bench.workload.shop import SHOP
 
 SECONDS_MAX, RATE_MAX = 3600.0, 100_000.0
 WARM_S = 3.0
@@ -116,7 +117,7 @@ async def _measure(
         session.running.name,
         None,
         session.descriptor.durability,
-        demand_of(loaded, rest, served["place_order"]),
+        demand_of(loaded, rest, served[SHOP.counted[0]]),
         not_measured,
         dict(sorted(served.items())),
         len(inside) - served.total(),

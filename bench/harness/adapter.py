@@ -7,7 +7,6 @@ special needs, such as the shop, overrides `setup`, `join`, `provision` and `aud
 
 import asyncio
 import hashlib
-import pickle
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
@@ -34,6 +33,7 @@ from chandlery.bench.harness.definition import (
     operations_of,
 )
 from chandlery.bench.harness.mistakes import UserCode, WorkloadError
+from chandlery.bench.harness.state import restore_state, saved_state
 from chandlery.bench.results.samples import Audit, Outcome
 from chandlery.bench.workload.profile import WRITE
 from chandlery.bench.workload.schedule import Session, Step, customer_of
@@ -157,7 +157,8 @@ class WorkloadAdapter(ABC):
             await self.settle()
         await self._check_operations(progress)
         self._key_prefix = secrets.token_hex(PREFIX_DIGITS // 2)
-        return Setup(state=self._pickled())
+        with self.code.located(workload.setup):
+            return Setup(state=saved_state(workload, self.shared_state()))
 
     async def _setup_users(self, progress: Progress) -> None:
         function, count = type(self.workload).setup_user, len(self.user_ids)
@@ -231,26 +232,11 @@ class WorkloadAdapter(ABC):
         names = "user_ids", "user_states", "_key_prefix"
         return {name: getattr(self, name) for name in names}
 
-    def _pickled(self) -> bytes:
-        stored = {f"self.{name}": value for name, value in vars(self.workload).items()}
-        for name, value in {**stored, "user.state": self.user_states}.items():
-            try:
-                pickle.dumps(value)
-            except Exception as error:  # `pickle` raises errors of many types.
-                raise WorkloadError(
-                    f"{self.code.place_of(self.workload.setup)}: {name} cannot be "
-                    f"copied to the load generators ({error}); store only plain data "
-                    "and contracts"
-                ) from None
-        return pickle.dumps((vars(self.workload), self.shared_state()))
-
     async def join(self, setup: Setup, shard: Shard) -> None:
         """Take over the result of another adapter's `setup`."""
         self.shard = shard
         with self.code.located(self.workload.setup):
-            stored, shared = pickle.loads(setup.state)
-        vars(self.workload).update(stored)
-        vars(self).update(shared)
+            vars(self).update(restore_state(self.workload, setup.state))
 
     async def announce(self, plan: Sequence[Session], progress: Progress) -> None:
         """Note the keys of the planned writes, which the audit is about."""
@@ -294,7 +280,7 @@ class WorkloadAdapter(ABC):
             if not self.code.files:
                 raise
             text = self.code.describe(error, definition.function)
-            answer = Answer(Outcome.FAILED, error=text[-ERROR_TEXT_MAX:])
+            answer = Answer(Outcome.FAILED, error=text[:ERROR_TEXT_MAX])
         else:
             if isinstance(result, Answer):
                 return result

@@ -8,7 +8,7 @@ import hashlib
 import inspect
 import shlex
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -32,6 +32,23 @@ from chandlery.common.documents import decode_text, read_bytes
 MODULE = "_chandlery_workload"
 SOURCE_BYTES_MAX = 4 << 20
 HOOKS = ("setup", "setup_user", "read_back")
+SETTINGS: dict[str, tuple[str, Callable[[Any], bool]]] = {
+    "noun": ("a string", lambda value: isinstance(value, str)),
+    "command": ("a string", lambda value: isinstance(value, str)),
+    "health_path": ("a path such as /health", lambda value: str(value)[:1] == "/"),
+    "wei_per_write": (
+        "a whole number",
+        lambda value: type(value) is int and value >= 0,
+    ),
+    "headers": (
+        "a dictionary of strings",
+        lambda value: (
+            isinstance(value, Mapping)
+            and all(isinstance(text, str) for text in (*value, *value.values()))
+        ),
+    ),
+}
+"""What each class attribute of a workload must be, and the test for that."""
 W = TypeVar("W", bound=Workload[Any, Any])
 _siblings: list[
     str
@@ -205,18 +222,18 @@ def _sibling_files() -> list[Path]:
 
 def _class_in(module: ModuleType, base: type[W], code: UserCode) -> type[W] | None:
     """Return the module's subclass of `base`, ignoring the bases of other classes."""
-    found = {
+    found = dict.fromkeys(
         value
         for value in vars(module).values()
         if inspect.isclass(value) and issubclass(value, base) and value is not base
-    }
+    )
     leaves = [
         one for one in found if not any(one in other.__mro__[1:] for other in found)
     ]
     if len(leaves) > 1:
         names = " and ".join(sorted(one.__name__ for one in leaves))
         raise WorkloadError(
-            f"{code.place_of(base)}: {names} are each a {base.__name__}; keep one"
+            f"{code.place_of(leaves[-1])}: {names} are each a {base.__name__}; keep one"
         )
     return leaves[0] if leaves else None
 
@@ -233,11 +250,10 @@ def _check_class(workload: type[Any], code: UserCode) -> None:
             f"{code.place_of(workload)}: {name} has no operation; mark a method with "
             "@read or @write"
         )
-    for attribute in ("noun", "command", "health_path"):
-        if not isinstance(getattr(workload, attribute, ""), str):
-            raise WorkloadError(
-                f"{code.place_of(workload)}: {name}.{attribute} must be a string"
-            )
+    for attribute, (wanted, is_right) in SETTINGS.items():
+        if hasattr(workload, attribute) and not is_right(getattr(workload, attribute)):
+            place = code.place_of(workload)
+            raise WorkloadError(f"{place}: {name}.{attribute} must be {wanted}")
     with code.located(workload.__init__):
         workload()
 

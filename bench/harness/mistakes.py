@@ -6,17 +6,20 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 from chandlery.bench.errors import BenchError
+from chandlery.bench.results.samples import Outcome, Record
 from chandlery.common.showing import shown_text
 
 MESSAGE_MAX = 600
+ERRORS_SHOWN = 3
 BLOCKING_SOCKET_METHODS = {"connect", "recv", "recv_into", "send", "sendall"}
 
 
@@ -45,7 +48,13 @@ class UserCode:
         return f"{shown}:{line}" if line else str(shown)
 
     def place_of(self, definition: Any) -> str:
-        """Return the place at which a function is defined, or else the main file."""
+        """Return the place at which a function or class is defined, or else the main
+        file.
+        """
+        if inspect.isclass(definition):
+            with suppress(OSError, TypeError):
+                line = inspect.getsourcelines(definition)[1]
+                return self.place(inspect.getfile(definition), line)
         code = getattr(inspect.unwrap(definition), "__code__", None)
         if code is None or not self.contains(code.co_filename):
             return self.place(str(self.files[0]), None)
@@ -121,6 +130,21 @@ class UserCode:
                     "requests of `user`"
                 )
                 return
+
+
+def errors_line(records: Iterable[Record]) -> str:
+    """Name the most common errors of a trial's unsuccessful operations, because they
+    may lie in the workload rather than in the target. Return "" if there are none.
+    """
+    errors = Counter(
+        (record.operation, record.attempts[-1].error)
+        for record in records
+        if record.outcome != Outcome.OK and not record.is_cut_short
+    )
+    return "; ".join(
+        f"{count:,} of {name} ended with {error}"
+        for (name, error), count in errors.most_common(ERRORS_SHOWN)
+    )
 
 
 def _is_blocking(function: Callable[..., Any]) -> bool:

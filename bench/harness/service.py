@@ -10,13 +10,14 @@ import random
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, ClassVar
 from urllib.parse import quote, urlencode
 
 import orjson
 
-from chandlery.bench.clients.http import Reply, RequestFailed
+from chandlery.bench.clients.http import REPEATABLE, Reply, RequestFailed
 from chandlery.bench.clients.interface import Answer, Progress, RequestError
 from chandlery.bench.clients.service import HEALTH_PATH, ServiceClient
 from chandlery.bench.harness.adapter import (
@@ -152,7 +153,14 @@ class ServiceUser(User, Requests):
         ):
             key = f"{self.key}-{self.writes + 1}" if self.writes else self.key
             headers = {IDEMPOTENCY_HEADER: key, **(headers or {})}
-        reply = await self.send(method, path, json, headers)
+        try:
+            reply = await self.send(method, path, json, headers)
+        except RequestError as error:
+            if is_change and method in REPEATABLE:
+                # The HTTP library resends such a request if a kept connection breaks,
+                # so a refused connection does not prove that nothing was sent.
+                error.answer = replace(error.answer, outcome=Outcome.UNKNOWN)
+            raise
         if wait_s := reply.retry_after_s:
             # The jitter keeps users from retrying at the same moment.
             await asyncio.sleep(wait_s * random.uniform(1, 2))

@@ -24,7 +24,7 @@ from typing import Any, ClassVar
 import orjson
 from aiohttp import web
 
-from chandlery.bench.errors import BenchError
+from chandlery.bench.errors import BenchError, reading
 from chandlery.bench.live.failures import Failures, failures_in
 from chandlery.bench.live.picture import ACTIONS as ACTIONS
 from chandlery.bench.live.picture import Observer
@@ -41,6 +41,10 @@ from chandlery.bench.results.folder import (
     read_json,
     write_json,
 )
+from chandlery.bench.workload.profile import WorkloadProfile
+from chandlery.bench.workload.reading import parse_scenario
+from chandlery.bench.workload.shop import SHOP
+from chandlery.common.documents import read_text
 from chandlery.common.installed import PYTHON_MODULE
 
 SHOWN_S = 60
@@ -63,6 +67,15 @@ PAGES = {"": "index.html"} | {
 TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
 
 
+def _workload_of(run: RunFolder) -> WorkloadProfile:
+    """Return the workload of a run. The arena stores no scenario, and runs the shop."""
+    path = run.path / "scenario.toml"
+    if not path.is_file():
+        return SHOP
+    with reading():
+        return parse_scenario(read_text(path), path.name).workload
+
+
 class WatchedTarget:
     """Collects the live page's data for the latest trial of one benchmarked
     deployment.
@@ -72,6 +85,7 @@ class WatchedTarget:
         self.name = name
         self._run = run
         self._trial: Path | None = None
+        self._workload = _workload_of(run)
         self._shoppers = Shoppers(Path())
         self._observer: Observer | None = None
         self._control: str | None = None
@@ -90,7 +104,7 @@ class WatchedTarget:
         """
         newest = self._newest()
         if newest is not None and newest != self._trial:
-            self._trial, self._shoppers = newest, Shoppers(newest)
+            self._trial, self._shoppers = newest, Shoppers(newest, self._workload)
             self._changes, self._broken_s, self._clicked_s = [], None, None
         self._shoppers.read()
         path = self._run.path / "targets" / self.name / "target.json"
@@ -147,6 +161,11 @@ class WatchedTarget:
             picture = {"parts": [], "links": []}
         picture["title"] = plain_name_of(descriptor, self.name)
         picture["shoppers"] = shoppers.drawn(self._broken_s)
+        if not self._workload.is_builtin:
+            picture["shoppers"] = {
+                **picture["shoppers"],
+                "plural": self._workload.plural,
+            }
         told = shoppers.told(self._broken_s)
         picture["said"] = WITHOUT_SHOPPERS.get(self.phase, told)
         picture["alarm"] = shoppers.is_stuck

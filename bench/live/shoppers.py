@@ -33,8 +33,10 @@ from chandlery.bench.analysis.outage import (
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import HISTORY, NOW, read_json
 from chandlery.bench.results.samples import INTERRUPTED, NS_PER_S
+from chandlery.bench.workload.profile import WorkloadProfile
+from chandlery.bench.workload.shop import SHOP
 
-BUY = "place_order"
+BUY = SHOP.counted[0]
 # Two limits, in seconds, for requests that the load generator sends behind schedule. At
 # most `ON_TIME_S` of the sending delay counts as latency. A failed request is ignored
 # if its sending delay exceeds `LATE_S`.
@@ -69,8 +71,9 @@ class Answer:
 class Shoppers:
     """Live statistics on the simulated customers of one benchmark trial."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, workload: WorkloadProfile = SHOP) -> None:
         self._folder = folder
+        self._workload = workload
         self._offset = 0
         # The Unix time at which the load started, or None while no load is running.
         self._began_at: float | None = None
@@ -123,7 +126,8 @@ class Shoppers:
                 return
             self.left += 1
             self.left_in[int(ended_s)] += 1
-        is_purchase = record["operation"] == BUY
+        operation, counted = record["operation"], self._workload.counted
+        is_purchase = operation in counted
         self._came += record["step"] == 0
         if is_purchase and is_served:
             self.sold += 1
@@ -132,7 +136,7 @@ class Shoppers:
         self._answers.append(Answer(asked_s, ended_s, is_served, is_purchase, who))
         steps_left = self._steps.get(record.get("visit", ""), [])[record["step"] :]
         own = Wait(asked_s if is_late else intended_s, ended_s, is_served)
-        if wait := buyer_wait(own, record["operation"], steps_left, self._limit_s):
+        if wait := buyer_wait(own, operation, steps_left, self._limit_s, counted):
             self._waits.append(wait)
 
     @property
@@ -220,10 +224,14 @@ class Shoppers:
         gave_up = f"{left:,} gave up" if left else "nobody gave up"
         outage = self.outage(self._stall_from_s() if broken_s is None else broken_s)
         longest_s, lasting_s = outage.longest_stall_s, outage.ongoing_stall_s
+        now, before = "Nobody can buy", "Nobody could buy"
+        if not self._workload.is_builtin:
+            noun = self._workload.noun
+            now, before = f"No {noun} succeeds", f"No {noun} succeeded"
         if lasting_s >= OUTAGE_S:
-            return f"Nobody can buy: {lasting_s:.0f} s so far, and {gave_up}."
+            return f"{now}: {lasting_s:.0f} s so far, and {gave_up}."
         if longest_s >= OUTAGE_S and broken_s is not None:
-            return f"Nobody could buy for {longest_s:.0f} s, and {gave_up}."
+            return f"{before} for {longest_s:.0f} s, and {gave_up}."
         if left:
             return f"{gave_up.capitalize()}."
         if self._waiting:

@@ -1,7 +1,7 @@
 """Reads a trial's samples back, and keeps long histories compactly in memory.
 
     raw = read_trial(folder)  # raw.records: a Sequence[Record]
-    orders = chosen(raw.records, lambda record: record.operation == "place_order")
+    served = chosen(raw.records, lambda record: record.outcome == "ok")
 
 A day at 100 sessions/s has 22 million operations, which take a kilobyte each as
 objects. Histories longer than KEPT_MAX are therefore stored in columns, at 112 bytes

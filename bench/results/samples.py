@@ -239,7 +239,7 @@ class Audit:
     """The target's state after the run, read through its own interface.
 
     `held` is the money that the target reports for all orders together; `stock_taken`
-    is the number of candles sold, by the target's own stock figures.
+    is the number of items sold, by the target's own stock figures.
     """
 
     orders: tuple[OrderFact, ...]

@@ -50,7 +50,7 @@ from chandlery.bench.analysis.trial import TrialResult, analyse_trial
 from chandlery.bench.capacity.allowance import CpuLimiter
 from chandlery.bench.cluster.launch import Cluster, ClusterLauncher
 from chandlery.bench.errors import BenchError, StorageError
-from chandlery.bench.harness.mistakes import WorkloadError
+from chandlery.bench.harness.mistakes import WorkloadError, errors_line
 from chandlery.bench.load.actors import WorkerLost
 from chandlery.bench.progress import Terminal
 from chandlery.bench.report.headline import trial_line
@@ -681,6 +681,8 @@ class Campaign:
             self._checked.add(state.spec.world)
             why = "; ".join(gate.sentence for gate in result.gates if not gate.holds)
             self._terminal.say(f"INVALID: {why}" if why else trial_line(result))
+            if self.workload is not None and (line := errors_line(raw.records)):
+                self._terminal.say(line)
             if raw.reasons(HEAL_FAILED):
                 state.facts["missing"] = "its fault may not be healed"
                 save_target(self._folder, state)

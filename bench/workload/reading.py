@@ -183,7 +183,7 @@ class Designs:
     equally popular.
     """
     quantity_max: Annotated[int, Within(1, 1000)]
-    """Maximum number of candles in an order. The quantity is drawn uniformly between 1
+    """Maximum number of items in an order. The quantity is drawn uniformly between 1
     and this number.
     """
 

@@ -22,7 +22,7 @@ the same `user.key` and the same values from `user.random`.
 """
 
 from chandlery.bench.clients.interface import RequestError
-from chandlery.bench.harness.chain import Chain, ChainUser, ChainWorkload
+from chandlery.bench.harness.chain import Chain, ChainUser, ChainWorkload, Receipt
 from chandlery.bench.harness.definition import read, write
 from chandlery.bench.harness.service import Service, ServiceUser, ServiceWorkload
 
@@ -30,6 +30,7 @@ __all__ = [
     "Chain",
     "ChainUser",
     "ChainWorkload",
+    "Receipt",
     "RequestError",
     "Service",
     "ServiceUser",

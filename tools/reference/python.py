@@ -2,12 +2,14 @@
 public.
 """
 
+import ast
 import importlib
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from typing import Any, Self, cast
 
-from chandlery import testing
+from chandlery import testing, workload
+from chandlery.bench.harness import definition
 from chandlery.node.cli import main
 from chandlery.node.devchain.fork_settings import ForkSettings
 from chandlery.node.devchain.node import DevSettings
@@ -57,7 +59,7 @@ INTERNAL = {
     *("explanation_of", "failed_since", "failure_of", "is_at", "is_for", "keep"),
     *("made_by", "project", "repeat", "require_code", "reverted", "steps", "title"),
     *("client", "emitters", "first_own_block", "is_sponsored", "run_call", "send"),
-    *("transact_with", "view_overrides"),
+    *("transact_with", "view_overrides", "batch"),
 }
 """Class members that the API reference omits, because only the pytest plugin uses them.
 """
@@ -88,6 +90,7 @@ def blocks() -> Iterator[str]:
     yield "## Classes"
     for class_ in CLASSES:
         yield from _class(class_)
+    yield from _workloads()
     yield "## Extension points"
     yield details(docstring(main))
     yield "To add a topology, a kind of target or a fault, change these in a checkout."
@@ -96,6 +99,17 @@ def blocks() -> Iterator[str]:
         texts = descriptions(importlib.import_module(path))
         rows += [(f"`{path}.{name}`", summary(texts[name])) for name in names]
     yield table(("Name", "Description"), rows)
+
+
+def _workloads() -> Iterator[str]:
+    yield "## Workloads"
+    yield "The [workload guide](../workloads.md) has an example."
+    texts = descriptions(definition)
+    names = "read", "write"
+    yield table(("Decorator", "Description"), ((f"`@{n}`", texts[n]) for n in names))
+    for name in workload.__all__:
+        if isinstance(class_ := getattr(workload, name), type):
+            yield from _class(class_, workload.__name__)
 
 
 class _OptionRecorder:
@@ -152,10 +166,11 @@ def _settings(record: type, prefix: str) -> Iterator[tuple[str, str, str]]:
         yield f"`{prefix}{field.name}`", default, texts[field.name]
 
 
-def _class(class_: type) -> Iterator[str]:
+def _class(class_: type, module: str = "") -> Iterator[str]:
     """Yield a class's section, with the public methods that it defines or inherits."""
     name = class_.__name__
-    module = testing.__name__ if name in testing.__all__ else class_.__module__
+    usual = testing.__name__ if name in testing.__all__ else class_.__module__
+    is_workload, module = bool(module), module or usual
     yield f"### {name}"
     yield f"`{module}.{name}`"
     yield docstring(class_)
@@ -167,7 +182,14 @@ def _class(class_: type) -> Iterator[str]:
         for node in body_of(base):
             if isinstance(node, Function) and _is_public(node.name):
                 members[node.name] = f"`{node.name}{signature(node)}`", texts[node.name]
-    yield table(("Member", "Description"), sorted(members.values()))
+            elif is_workload and isinstance(node, ast.Assign | ast.AnnAssign):
+                target = (
+                    node.targets[0] if isinstance(node, ast.Assign) else node.target
+                )
+                if (field := ast.unparse(target)) in texts and _is_public(field):
+                    members[field] = f"`{field}`", texts[field]
+    if members:
+        yield table(("Member", "Description"), sorted(members.values()))
 
 
 def _is_public(name: str) -> bool:

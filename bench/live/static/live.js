@@ -90,8 +90,8 @@ function drawSeconds(chart, { orders, unserved, changes, second }, top) {
   );
 }
 
-function outageText({ outage_s, last_affected_s, longest_stall_s }) {
-  const last = last_affected_s ? `, last affected buyer after ${time(1_000 * last_affected_s)}` : "";
+function outageText({ outage_s, last_affected_s, longest_stall_s }, plural) {
+  const last = last_affected_s ? `, last affected ${plural ? "user" : "buyer"} after ${time(1_000 * last_affected_s)}` : "";
   const total = outage_s ? time(1_000 * outage_s) : "no time";
   return `Since the last fault: ${total} outside the SLO${last}, longest stall ${time(1_000 * longest_stall_s)}.`;
 }
@@ -103,10 +103,13 @@ function show(target, top) {
   picture.show(target.picture);
   showPlaces(sections.get(target.name), target);
   drawSeconds(chart, target, top);
+  // Only a user's own workload has a name for what it counts.
+  const plural = target.picture.shoppers?.plural;
+  if (plural) write(document.querySelector("h1"), (document.title = `Live benchmark of ${plural}`));
   const wait = target.wait_ms === null ? "" : `, each after ${time(target.wait_ms)}`;
-  write(words[0], `${target.sold.toLocaleString("en")} candles sold${wait}`);
+  write(words[0], `${target.sold.toLocaleString("en")} ${plural ?? "candles sold"}${wait}`);
   write(words[1], target.missing ?? `the last minute, up to ${top} per second`);
-  write(outage, target.outage ? outageText(target.outage) : "");
+  write(outage, target.outage ? outageText(target.outage, plural) : "");
   write(hand, target.by_hand.length && !isArena ? SPOILED : "");
 }
 

@@ -489,7 +489,7 @@ function showPart(element, part) {
 // Draws one person per waiting shopper, and at least three.
 function showPeople(element, shoppers, room, name = "Shoppers") {
   const [icon, label] = element.children;
-  const { bought = 0, waiting = 0, left = 0, earlier = 0 } = shoppers ?? {};
+  const { bought = 0, waiting = 0, left = 0, earlier = 0, plural = "bought" } = shoppers ?? {};
   const count = Math.max(3, Math.min(Math.floor(room / PERSON_WIDE), waiting));
   while (icon.childElementCount > count) icon.lastElementChild.remove();
   while (icon.childElementCount < count) icon.append(svg("path", { d: PERSON }));
@@ -502,7 +502,7 @@ function showPeople(element, shoppers, room, name = "Shoppers") {
   const lately = left - earlier;
   const gone = [lately && `${lately.toLocaleString("en")} gave up`];
   gone.push(earlier && `${earlier.toLocaleString("en")} ${lately ? "" : "gave up "}earlier`);
-  write(label.firstElementChild, shoppers ? `${bought.toLocaleString("en")} bought` : name);
+  write(label.firstElementChild, shoppers ? `${bought.toLocaleString("en")} ${plural}` : name);
   write(label.lastElementChild, gone.filter(Boolean).map((words) => `, ${words}`).join(""));
 }
 

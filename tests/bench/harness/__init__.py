@@ -1,0 +1,1 @@
+"""Tests of workloads that users write."""

@@ -1,0 +1,129 @@
+"""Tests of a user's workload against a real validator."""
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from chandlery.bench.clients.interface import Adapter, Operation, Shard
+from chandlery.bench.harness.loading import load_workload
+from chandlery.bench.harness.mistakes import WorkloadError
+from chandlery.bench.load.factory import make_adapter
+from chandlery.bench.targets.launch import Running
+from chandlery.bench.targets.remote import make_launcher
+from chandlery.bench.targets.spec import parse_target
+from chandlery.bench.workload.profile import Application
+from chandlery.bench.workload.schedule import Session, Step
+from tests.bench.harness.files import line_of, saved
+
+pytestmark = pytest.mark.system
+
+VAULT = """\
+event Deposited:
+    key: bytes32
+
+is_member: public(HashMap[address, bool])
+is_ready: HashMap[address, bool]
+
+@external
+def enrol():
+    self.is_member[msg.sender] = True
+
+@external
+def announce():
+    self.is_ready[msg.sender] = True
+
+@external
+@payable
+def deposit(key: bytes32):
+    assert self.is_member[msg.sender] and self.is_ready[msg.sender], "not announced"
+    self.is_ready[msg.sender] = False
+    log Deposited(key=key)
+"""
+WORKLOAD = """\
+from chandlery.workload import ChainWorkload, read, write
+
+
+class Deposits(ChainWorkload):
+    async def setup(self, chain):
+        deployed = await chain.deploy("contracts/Vault.vy")
+        self.vault = chain.contract(deployed.address, "Vault")
+
+    async def setup_user(self, user):
+        await user.transact(self.vault.enrol())
+
+    @write
+    async def deposit(self, user):
+        await user.transact(self.vault.announce())
+        receipt = await user.transact(self.vault.deposit(user.key), value=10**15)
+        assert len(receipt.events(self.vault, "Deposited")) == 1
+
+    @read
+    async def is_member(self, user):
+        assert await user.call(self.vault.is_member(user.id))
+
+    async def read_back(self, chain):
+        return [event["key"] for event in await chain.events(self.vault, "Deposited")]
+"""
+PLAN = [
+    Session(n, 0.0, 3, "deposit", (Step("deposit", 0.0, 0, 1, f"{n:064x}"),))
+    for n in range(3)
+]
+
+
+@asynccontextmanager
+async def opened(running: Running, folder: Path, text: str) -> AsyncIterator[Adapter]:
+    workload = load_workload(saved(folder, text))
+    adapter = make_adapter(running.descriptor, running.folder, workload=workload)
+    await adapter.open()
+    try:
+        yield adapter
+    finally:
+        await adapter.close()
+
+
+async def check_deposits(running: Running, folder: Path) -> None:
+    """Set up in one client, and send each deposit twice from another one."""
+    async with opened(running, folder, WORKLOAD) as first:
+        setup = await first.setup(4, print)
+        await first.announce(PLAN, print)
+        keys = []
+        async with opened(running, folder, WORKLOAD) as second:
+            await second.join(setup, Shard(1, 2))
+            await second.provision(PLAN, 2, print)
+            for session in PLAN:
+                inside = replace(session, customer=1)
+                operation = Operation(inside, 0, session.steps[0], None)
+                for operation.attempt in (1, 2):
+                    answer = await second.perform(operation)
+                    assert answer.outcome == "ok", answer
+                keys.append(operation.key)
+        assert [fact.reference for fact in (await first.audit()).orders] == keys
+
+
+async def test_retried_writes_apply_once_and_a_revert_names_its_line(
+    tmp_path: Path,
+) -> None:
+    folder = tmp_path / "my app"
+    saved(folder / "contracts", VAULT, "Vault.vy")
+    spec = replace(parse_target("validators-1"), application=Application(folder))
+    launcher = make_launcher(spec, tmp_path)
+    try:
+        running = await launcher.start()
+        # With this file, users get only the money they need, as on a chain by URL.
+        funds = {"seed": "a test", "accounts": 4}
+        (running.folder / "funds.json").write_text(json.dumps(funds))
+        await check_deposits(running, folder)
+
+        text = WORKLOAD.replace("await user.transact(self.vault.announce())", "")
+        line = line_of(text, "receipt =")
+        with pytest.raises(
+            WorkloadError, match=f"py:{line}: .*reverted: not announced"
+        ):
+            async with opened(running, folder, text) as adapter:
+                await adapter.setup(2, print)
+    finally:
+        await launcher.stop()

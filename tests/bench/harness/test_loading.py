@@ -1,0 +1,189 @@
+"""Tests of reading a workload's file, and of the scenario that a run stores with it."""
+
+import hashlib
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from chandlery.bench.commands.workload_options import (
+    NO_OPTIONS,
+    WorkloadOptions,
+    stored_workload,
+)
+from chandlery.bench.errors import BenchError
+from chandlery.bench.harness.loading import load_copy, load_workload
+from chandlery.bench.workload.reading import (
+    find_scenario,
+    load_scenario,
+    parse_scenario,
+)
+from chandlery.bench.workload.schedule import make_plan
+from chandlery.bench.workload.settings import SHIPPED
+from chandlery.bench.workload.shop import SHOP
+from tests.bench.harness.files import NOTES, line_of, saved
+
+CHAIN_HALF = """
+from chandlery.workload import ChainWorkload
+
+class OnChain(ChainWorkload):
+    @write(weight=2)
+    async def add_note(self, user): ...
+
+    @read
+    async def count_notes(self, user): ...
+
+    async def read_back(self, chain): ...
+"""
+
+
+def test_profile_names_the_operations_of_the_file(tmp_path: Path) -> None:
+    profile = load_workload(saved(tmp_path, NOTES + CHAIN_HALF)).profile
+    assert [(one.name, one.kind, one.weight) for one in profile.operations] == [
+        ("add_note", "write", 2),
+        ("count_notes", "read", 1),
+    ]
+    assert profile.counted == profile.audited == ("add_note",)
+    assert profile.main_read == "count_notes"
+
+
+def test_workload_without_a_read_back_audits_nothing(tmp_path: Path) -> None:
+    text = NOTES.replace("read_back", "unused")
+    assert load_workload(saved(tmp_path, text)).profile.audited == ()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_file_with_bom_and_crlf_loads_like_a_plain_one(
+    tmp_path: Path, encoding: str
+) -> None:
+    plain = load_workload(saved(tmp_path)).profile
+    path = saved(tmp_path / "my files")
+    path.write_bytes(NOTES.replace("\n", "\r\n").encode(encoding))
+    assert load_workload(path).profile.operations == plain.operations
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "at", "cause"),
+    [
+        ("def count_notes(self, user):", "def count_notes(self, user)", "", "Syntax"),
+        ("from chandlery.workload", "from chandlery.wrkload", "", "wrkload"),
+        ("class Notes", "raise SystemExit(3)\nclass Notes", "", "SystemExit"),
+        ("async def count_notes", "def count_notes", "@read", "async def"),
+        ("async def read_back(self, service):\n", "def read_back(self, service):\n"
+         "        return []\n    async def other(self, service):\n", "", "async def"),
+        ("weight=2", "weight=-1", "", "positive"),
+        ("count_notes(self, user)", "count_notes(self)", "@read", "two arguments"),
+        ("    @write", "    headers = 3\n    @write", "class", "headers"),
+        ("def count_notes", "def setup_user", "@read", "cannot be named"),
+    ],
+)  # fmt: skip
+def test_mistake_in_the_file_is_reported_with_its_line(
+    tmp_path: Path, old: str, new: str, at: str, cause: str
+) -> None:
+    text = NOTES.replace(old, new)
+    if old == "async def count_notes":
+        text = text.replace('await user.get("/count")', "pass")
+    with pytest.raises(BenchError, match=cause) as caught:
+        load_workload(saved(tmp_path, text))
+    assert f"workload.py:{line_of(text, at or new)}:" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("weight=2", "weight=3"), ("count_notes", "other"), ("read_back", "x")],
+)
+def test_backends_with_different_operations_are_refused(
+    tmp_path: Path, old: str, new: str
+) -> None:
+    with pytest.raises(BenchError, match=r"workload.py:\d+: \w+ needs"):
+        load_workload(saved(tmp_path, NOTES + CHAIN_HALF.replace(old, new)))
+
+
+def test_error_in_a_sibling_module_names_that_module(tmp_path: Path) -> None:
+    saved(tmp_path, "\nSIZE = 1 / 0\n", "sizes.py")
+    with pytest.raises(BenchError, match=r"sizes.py:2: ZeroDivisionError"):
+        load_workload(saved(tmp_path, "import sizes\n" + NOTES))
+
+
+def test_copy_on_another_machine_has_the_sibling_modules(tmp_path: Path) -> None:
+    saved(tmp_path / "here", "WEIGHT = 7\n", "sizes.py")
+    text = "from sizes import WEIGHT\n" + NOTES.replace("weight=2", "weight=WEIGHT")
+    source = load_workload(saved(tmp_path / "here", text)).source
+    shutil.rmtree(tmp_path / "here")
+    assert load_copy(source, tmp_path / "there").profile.operations[0].weight == 7
+
+
+# Scenarios
+
+
+@pytest.mark.parametrize("name", sorted(path.stem for path in SHIPPED.glob("*.toml")))
+def test_shipped_scenario_uses_only_the_workloads_operations(
+    tmp_path: Path, name: str
+) -> None:
+    profile = load_workload(saved(tmp_path)).profile
+    scenario = load_scenario(find_scenario(name), workload=profile)
+    steps = {s for one in (*scenario.sessions, *scenario.loads) for s in one.steps}
+    assert {"add_note"} <= steps <= {"add_note", "count_notes"}
+    assert scenario.past_orders == 0
+    assert parse_scenario(scenario.source, "stored").workload == profile
+
+
+def test_own_scenario_may_combine_operations_in_a_session(tmp_path: Path) -> None:
+    profile = load_workload(saved(tmp_path)).profile
+    text = '[[session]]\nname = "a"\nweight = 1\nsteps = ["count_notes", "add_note"]'
+    scenario = load_scenario(saved(tmp_path, text, "s.toml"), workload=profile)
+    assert [kind.steps for kind in scenario.sessions] == [("count_notes", "add_note")]
+    misspelt = text.replace("add_note", "add")
+    with pytest.raises(BenchError, match="none of add_note, count_notes"):
+        load_scenario(saved(tmp_path, misspelt, "s.toml"), workload=profile)
+
+
+def test_schedule_of_the_shop_is_that_of_earlier_releases() -> None:
+    plan = make_plan(load_scenario(find_scenario("quick")), 20260, 90)
+    assert hashlib.sha256(repr(plan).encode()).hexdigest()[:16] == "a6aeb41e818741aa"
+
+
+# Stored runs
+
+
+@pytest.mark.parametrize("changed", ["workload.py", "sizes.py"])
+def test_changed_file_of_a_stored_run_is_refused_without_running(
+    tmp_path: Path, changed: str
+) -> None:
+    saved(tmp_path, "", "sizes.py")
+    profile = load_workload(saved(tmp_path, "import sizes\n" + NOTES)).profile
+    said: list[str] = []
+    assert stored_workload(profile, {}, tmp_path / "run", NO_OPTIONS, said.append)
+    assert profile.file in said[0]
+    marker = tmp_path / "executed"
+    with (tmp_path / changed).open("a") as file:
+        file.write(f"open({str(marker)!r}, 'w').close()\n")
+    with pytest.raises(BenchError, match=f"{changed} changed"):
+        stored_workload(profile, {}, tmp_path / "run", NO_OPTIONS, said.append)
+    assert not marker.exists()
+
+
+def test_file_inside_a_stored_run_is_executed_only_if_named(tmp_path: Path) -> None:
+    path = saved(tmp_path)
+    profile = load_workload(path).profile
+    with pytest.raises(BenchError, match="--workload"):
+        stored_workload(profile, {}, tmp_path, NO_OPTIONS, print)
+    moved = replace(profile, file="/nowhere/workload.py")
+    assert stored_workload(moved, {}, tmp_path, WorkloadOptions(path), print)
+
+
+def test_stored_run_needs_the_same_service_command(tmp_path: Path) -> None:
+    profile = load_workload(saved(tmp_path)).profile
+    options = WorkloadOptions(service="python other.py")
+    manifest = {"service_sha256": options.service_digest}
+    with pytest.raises(BenchError, match="--service"):
+        stored_workload(profile, manifest, tmp_path / "run", NO_OPTIONS, print)
+    chosen = stored_workload(profile, manifest, tmp_path / "run", options, print)
+    assert chosen is not None
+    assert chosen.application.command == ("python", "other.py")
+
+
+def test_stored_run_of_the_shop_refuses_a_workload(tmp_path: Path) -> None:
+    with pytest.raises(BenchError, match="leave out --workload"):
+        stored_workload(SHOP, {}, tmp_path, WorkloadOptions(saved(tmp_path)), print)

@@ -1,0 +1,241 @@
+"""Tests of a user's workload against an HTTP service in this process."""
+
+import asyncio
+import json
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from chandlery.bench.clients.interface import Adapter, Operation, Shard
+from chandlery.bench.harness import adapter as harness
+from chandlery.bench.harness.loading import load_workload
+from chandlery.bench.harness.mistakes import WorkloadError
+from chandlery.bench.load.factory import make_adapter
+from chandlery.bench.results.descriptor import Descriptor, Endpoint
+from chandlery.bench.workload.schedule import Session, Step
+from tests.bench.harness.files import (
+    NOTES,
+    SCENARIO,
+    NotesService,
+    line_of,
+    notes_service,
+    saved,
+)
+
+PLAN = [
+    Session(n, 0.0, n % 2, "add_note", (Step("add_note", 0.0, 0, 1, f"{n:064x}"),))
+    for n in range(3)
+]
+COUNT = 'await user.get("/count")'
+
+
+@pytest.fixture
+async def service(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[NotesService]:
+    monkeypatch.setattr(harness, "READ_BACK_PAUSE_S", 0)
+    async with notes_service() as running:
+        yield running
+
+
+@asynccontextmanager
+async def opened(
+    service: NotesService, folder: Path, text: str = NOTES
+) -> AsyncIterator[Adapter]:
+    endpoints = (Endpoint(service.url, "http", "web1"),)
+    descriptor = Descriptor("central", "by URL", endpoints, None, (), (), None, "", {})
+    workload = load_workload(saved(folder, text))
+    adapter = make_adapter(descriptor, folder, workload=workload)
+    await adapter.open()
+    try:
+        yield adapter
+    finally:
+        await adapter.close()
+
+
+@asynccontextmanager
+async def ready(
+    service: NotesService, folder: Path, text: str = NOTES
+) -> AsyncIterator[Adapter]:
+    async with opened(service, folder, text) as adapter:
+        await adapter.setup(4, print)
+        await adapter.announce(PLAN, print)
+        service.requests.clear()
+        yield adapter
+
+
+def attempt(number: int, count: int = 1) -> Operation:
+    return Operation(PLAN[number], 0, PLAN[number].steps[0], None, attempt=count)
+
+
+@pytest.mark.parametrize(
+    ("status", "outcome", "is_retried"),
+    [
+        (204, "ok", False),
+        (303, "unknown", False),
+        (409, "failed", False),
+        (429, "failed", True),
+        (500, "unknown", True),
+        (503, "unknown", True),
+    ],
+)
+async def test_status_of_a_write_decides_its_outcome(
+    service: NotesService, tmp_path: Path, status: int, outcome: str, is_retried: bool
+) -> None:
+    async with ready(service, tmp_path) as adapter:
+        service.statuses = [(status, False)]
+        answer = await adapter.perform(attempt(0))
+    assert (answer.outcome, answer.retryable) == (outcome, is_retried)
+
+
+async def test_retry_sends_the_same_key_and_random_values(
+    service: NotesService, tmp_path: Path
+) -> None:
+    async with ready(service, tmp_path) as adapter:
+        for operation in (attempt(0), attempt(0, 2), attempt(1)):
+            await adapter.perform(operation)
+    first, again, other = service.requests
+    assert first == again
+    assert first[0] == first[1]["key"] != other[0]
+    assert first[1]["size"] != other[1]["size"]
+
+
+async def test_keys_differ_between_trials_with_the_same_seed(
+    service: NotesService, tmp_path: Path
+) -> None:
+    for _ in range(2):
+        async with ready(service, tmp_path) as adapter:
+            operation = attempt(0)
+            await adapter.perform(operation)
+            audit = await adapter.audit()
+        assert [fact.reference for fact in audit.orders] == [operation.key]
+
+
+async def test_audit_shows_a_lost_write_and_a_repeated_one(
+    service: NotesService, tmp_path: Path
+) -> None:
+    async with ready(service, tmp_path) as adapter:
+        service.statuses = [(201, False), (500, True), (201, True)]
+        lost, repeated = attempt(0), attempt(1)
+        for operation in (lost, repeated, repeated):
+            await adapter.perform(operation)
+        audit = await adapter.audit()
+    assert [fact.reference for fact in audit.orders] == [repeated.key] * 2
+
+
+@pytest.mark.parametrize(
+    "failure", ['await user.post("/missing")', "assert self.topic != 'topic-1'"]
+)
+async def test_failure_after_an_acknowledged_request_is_unknown(
+    service: NotesService, tmp_path: Path, failure: str
+) -> None:
+    last = '"topic": self.topic})\n'
+    text = NOTES.replace(last, f"{last}        if user.number: {failure}\n")
+    async with ready(service, tmp_path, text) as adapter:
+        assert (await adapter.perform(attempt(1))).outcome == "unknown"
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "at", "cause"),
+    [
+        ('"/count"', '"/cont"', "", "GET /cont .* 404.*no such route"),
+        ('"/topics"', '"/topic"', "", "in setup: POST /topic"),
+        ("self.topic}", "self.topik}", "", "AttributeError"),
+        (COUNT, f"time.sleep(0); {COUNT}", "", "blocks"),
+        (COUNT, f"socket.socket().connect(ADDRESS); {COUNT}", "", "blocks"),
+        (COUNT, 'user.get("/count").close()', "@read", "no request"),
+        ('"key": user.key', '"key": "same"', "async def read_back", "user.key"),
+        ('note["key"] for', "note for", "async def read_back", "not a dict"),
+        ('[note["key"] for note in await service.get("/notes")]', "set()",
+         "async def read_back", "applied twice"),
+        ('["topic"]\n', '["topic"]; self.f = lambda: 1\n', "async def setup", "self.f"),
+    ],
+)  # fmt: skip
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+async def test_mistake_is_found_before_the_load_with_its_line(
+    service: NotesService, tmp_path: Path, old: str, new: str, at: str, cause: str
+) -> None:
+    address = ("127.0.0.1", int(service.url.rpartition(":")[2]))
+    text = NOTES.replace(old, new) + f"import socket, time\nADDRESS = {address}\n"
+    with pytest.raises(WorkloadError, match=cause) as caught:
+        async with ready(service, tmp_path, text):
+            pass
+    assert f"workload.py:{line_of(text, at or new)}:" in str(caught.value)
+
+
+async def test_other_generator_gets_what_the_setup_stored(
+    service: NotesService, tmp_path: Path
+) -> None:
+    text = NOTES.replace(
+        "    @write",
+        "    async def setup_user(self, user):\n"
+        "        user.state['n'] = user.number\n"
+        "        SEEN.append(user.number)\n"
+        "        Notes.count = len(SEEN)\n"
+        "    @write",
+    ).replace("{**note,", "{**note, 'all': [user.state['n'], SEEN, self.count],")
+    text += "SEEN = []\n"
+    async with opened(service, tmp_path, text) as first:
+        setup = await first.setup(4, print)
+    async with opened(service, tmp_path, text) as second:
+        await second.join(setup, Shard(1, 2))
+        await second.perform(attempt(1))
+    note = service.notes[-1]
+    assert (note["topic"], note["all"]) == ("topic-1", [3, [0, 1, 2, 3], 4])
+    assert note["by"].endswith("-3")
+
+
+async def test_setup_runs_once_on_a_running_service(
+    service: NotesService, tmp_path: Path
+) -> None:
+    async with opened(service, tmp_path) as first:
+        setup = await first.setup(4, print)
+    async with opened(service, tmp_path) as second:
+        await second.setup(4, print, setup)
+        assert (await second.perform(attempt(0))).outcome == "ok"
+    assert service.topics == 1
+
+
+async def chandlery(folder: Path, *words: str) -> tuple[int | None, str, str]:
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "chandlery", *words),
+        cwd=folder,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
+    out, err = await process.communicate()
+    return process.returncode, out.decode(), err.decode()
+
+
+@pytest.mark.system
+async def test_run_with_generators_is_audited_and_reported_without_its_code(
+    service: NotesService, tmp_path: Path
+) -> None:
+    pytest.importorskip("distributed")
+    path = saved(tmp_path / "my app", "import sizes\n" + NOTES)
+    saved(path.parent, "", "sizes.py")
+    saved(tmp_path, SCENARIO, "short.toml")
+    _, _, err = await chandlery(
+        tmp_path,
+        *("compare", "--workload", "my app/workload.py", "--scenario", "short.toml"),
+        *("--target", f"notes:service={service.url}", "--generators", "2"),
+    )
+    trial = tmp_path / "runs/latest/targets/notes/trial-1"
+    assert (trial / "audit.json").exists(), err
+    records = map(json.loads, (trial / "history.jsonl").read_text().splitlines())
+    written = {r["reference"]: r for r in records if r["operation"] == "add_note"}
+    stored = json.loads((trial / "audit.json").read_text())["orders"]
+    assert sorted(fact["reference"] for fact in stored) == sorted(written) != []
+    for note in service.notes[1:]:
+        assert note["by"].endswith(f"-{written[note['key'][2:]]['customer']}")
+
+    path.write_text("open('executed', 'w').close()\n")
+    _, out, _ = await chandlery(tmp_path, "bench", "report")
+    assert "add note" in out
+    for words in (("compare", "--resume"), ("bench", "reproduce")):
+        code, _, err = await chandlery(tmp_path, *words, "runs/latest")
+        assert code != 0
+        assert "workload.py changed" in err
+    assert not (tmp_path / "executed").exists()
