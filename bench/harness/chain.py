@@ -60,10 +60,12 @@ ERROR_TEXT_MAX = 120
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """A successful transaction in a final block, with its logs as JSON-RPC has them."""
+    """A successful transaction in a final block."""
 
     block: int
+    """The number of the block."""
     logs: Sequence[dict[str, Any]]
+    """The transaction's logs, in the format of JSON-RPC."""
 
     def events(self, contract: Contract, name: str) -> list[dict[str, Any]]:
         """Return the fields of each event `name` that the contract emitted."""
@@ -261,8 +263,8 @@ class ChainWorkload(Workload[Chain, ChainUser]):
     """An application's operations on a chain."""
 
     wei_per_write = 0
-    """Extra money for each write. Users get what the trial run of a write needed, so
-    set this if some writes send a larger `value` than others.
+    """Extra money for each write. Users get what the write needed when it was tried
+    before the load, so set this if some writes send a larger `value` than others.
     """
 
 

@@ -129,6 +129,17 @@ def test_shipped_scenario_uses_only_the_workloads_operations(
     assert parse_scenario(scenario.source, "stored").workload == profile
 
 
+@pytest.mark.parametrize("left_out", ["read_back", "@read\n", "@write(weight=2)\n"])
+def test_workload_without_an_optional_part_is_stored_whole(
+    tmp_path: Path, left_out: str
+) -> None:
+    text = NOTES.replace(left_out, "\n" if "@" in left_out else "unused")
+    profile = load_workload(saved(tmp_path, text)).profile
+    for path in SHIPPED.glob("*.toml"):
+        scenario = load_scenario(path, workload=profile)
+        assert parse_scenario(scenario.source, "stored").workload == profile
+
+
 def test_own_scenario_may_combine_operations_in_a_session(tmp_path: Path) -> None:
     profile = load_workload(saved(tmp_path)).profile
     text = '[[session]]\nname = "a"\nweight = 1\nsteps = ["count_notes", "add_note"]'
