@@ -30,7 +30,11 @@ arrivals = { sessions_per_s = 24 }
 objective = { success_share = 0.5, order_latency_ms = 9000, order_quantile = 0.5 }
 validity = { dropped_share = 0.5 }
 """
-WITHOUT_FAULT = "knee = false\nfault = []\nphases = { warmup_s = 1, baseline_s = 4 }\n"
+WITHOUT_FAULT = """
+knee = false
+fault = []
+phases = { warmup_s = 1, baseline_s = 4, guard_s = 0, after_fault_s = 0 }
+"""
 WITH_KILL = """
 phases = { warmup_s = 1, baseline_s = 4, guard_s = 1, after_fault_s = %d }
 fault = [{ kind = "kill" }]
@@ -142,7 +146,8 @@ def test_audit_catches_a_retry_that_is_applied_twice(user: User) -> None:
 @pytest.mark.system
 def test_example_applies_the_same_retries_once(user: User) -> None:
     audit = user.audit_of("loses-responses", WITHOUT_FAULT, code=0)
-    assert audit["lost"] == audit["duplicated"] == 0 < audit["acknowledged"]
+    assert audit["lost"] == audit["duplicated"] == 0
+    assert audit["acknowledged"] >= 5  # Every fifth transfer is retried.
 
 
 @pytest.mark.long
