@@ -65,6 +65,8 @@ def diff(arguments: argparse.Namespace) -> int:
     about = conditions(a.manifest, b.manifest)
     found = differences(a, b)
     only = sorted({t.name for t in a.targets} ^ {t.name for t in b.targets})
+    runs = {"first": a, "second": b}
+    unaudited = [name for name, run in runs.items() if not run.workload.audited]
     if arguments.json:
         lines: list[dict[str, Any]] = [
             {
@@ -80,11 +82,14 @@ def diff(arguments: argparse.Namespace) -> int:
             for d in found
         ]
         document = {"conditions": about, "only_in_one": only, "figures": lines}
-        print(json.dumps(document, indent=2))
+        notes = {"not_audited": unaudited} if unaudited else {}
+        print(json.dumps(document | notes, indent=2))
         return Exit.OK
     print(headed("The runs differ in", about, "nothing that is recorded"))
     if only:
         print(f"Only one of them has: {', '.join(only)}\n")
+    for name in unaudited:
+        print(f"The {name} run was not audited.\n")
     print(headed("Second over first", [d.sentence for d in found], "nothing in both"))
     return Exit.OK
 

@@ -93,7 +93,9 @@ def _trial_table(result: RunResult) -> Table:
                     *(target.name, number_cell(trial.number), trial.load_name),
                     *(number_cell(trial.repetition), str(trial.seed)),
                     _verdict("INVALID", bad, "valid"),
-                    _verdict("FAILED", failed, "pass"),
+                    Cell(result.terms.unaudited, None, "note")
+                    if trial.not_audited
+                    else _verdict("FAILED", failed, "pass"),
                 ]
             )
     header = ("target", "trial", "load", "repetition", "seed", "measurement", "checks")
