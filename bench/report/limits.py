@@ -12,6 +12,7 @@ from chandlery.bench.analysis.statistics import (
     chance_apart,
     ranks_among,
 )
+from chandlery.bench.analysis.terms import printable
 from chandlery.bench.analysis.trial import TrialResult
 from chandlery.bench.analysis.validity import Busy
 from chandlery.bench.report.hosts import cluster_caveats, cluster_of
@@ -241,8 +242,9 @@ def remarks(result: RunResult) -> list[str]:
         if read_ms := target.shown.record.provisioning.get(SHELF_CPU_MS):
             reads.append(f"{target.name} {number(read_ms)} ms")
     if reads:
-        read = "catalogue read" if result.workload.is_builtin else "read"
-        lines.append(f"CPU per {read}: {listed(reads)}.")
+        workload = result.workload
+        read = "catalogue" if workload.is_builtin else printable(workload.main_read)
+        lines.append(f"CPU per {read} read: {listed(reads)}.")
     return lines
 
 

@@ -25,6 +25,7 @@ from chandlery.bench.results.document import (
     number,
     number_cell,
 )
+from chandlery.bench.results.folder import SHELF_CPU_MS
 
 
 def repetition_of(target: TargetResult, trial: TrialResult) -> TrialResult | None:
@@ -142,8 +143,9 @@ def _machine_table(result: RunResult) -> Table:
 
 def _provisioning(result: RunResult) -> Table:
     """Return a table of each target's startup time and provisioning statistics."""
+    labels = {} if result.workload.is_builtin else {SHELF_CPU_MS: "read_cpu_ms"}
     rows: list[Row] = [
-        [target.name, name, number(value)]
+        [target.name, labels.get(name, name), number(value)]
         for target in result.measured
         for name, value in {
             "start_s": target.start_s,

@@ -119,10 +119,12 @@ def machine_of(manifest: Mapping[str, Any]) -> str:
 
 def _conditions(result: RunResult) -> str:
     manifest, cluster = result.manifest, cluster_of(result)
+    workload = result.workload
+    name = workload.digests[0].path if workload.digests else workload.name
     local = machine_of(manifest), result.record.machine.kernel
     return " · ".join(
         [
-            *[f"Workload {result.workload.name}"] * (not result.workload.is_builtin),
+            *[f"Workload {name}"] * (not workload.is_builtin),
             f"Scenario {result.scenario.name}",
             release_of(manifest),
             *([hardware(cluster)] if cluster else local),

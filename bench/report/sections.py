@@ -61,8 +61,9 @@ QUESTION = (
     "an order, and it gives that only if its validators have independent operators."
 )
 INFRASTRUCTURE_ONLY = (
-    "This table describes the servers and validators. Whom the workload's own contract "
-    "or service requires its users to trust was not examined."
+    "This table describes the servers and validators. The workload's own code may "
+    "promise less: a contract can have a privileged owner, and a service can respond "
+    "before it commits."
 )
 # A key of the dictionary `Descriptor.software`. Its value is the number of CPU cores
 # that a deployment may use.

@@ -1,0 +1,311 @@
+"""Tests of the analysis and the reports of a stored run of a user's workload."""
+
+import argparse
+import json
+import re
+import tomllib
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from html import escape
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+import tomlkit
+
+from chandlery.bench.analysis.published import read_run
+from chandlery.bench.analysis.run import RunResult, analyse_run
+from chandlery.bench.cli import configure
+from chandlery.bench.errors import BenchError, Exit
+from chandlery.bench.report.answer import verdict
+from chandlery.bench.report.difference import conditions, differences
+from chandlery.bench.report.figures import figures_of
+from chandlery.bench.report.gate import conditions_of, exit_code_of
+from chandlery.bench.report.headline import trial_line
+from chandlery.bench.report.markdown import escape_markdown
+from chandlery.bench.report.page import page_of, publish, summary_lines, write_page
+from chandlery.bench.results.folder import MANIFEST, RunFolder, write_json
+from chandlery.bench.results.samples import (
+    Audit,
+    LineWriter,
+    audit_json,
+    iterate_records,
+)
+from chandlery.bench.workload.adapting import with_workload
+from chandlery.bench.workload.profile import (
+    OperationProfile,
+    SourceDigest,
+    WorkloadProfile,
+)
+from chandlery.bench.workload.reading import parse_scenario
+from tests.bench import made_run
+
+TOKENS = WorkloadProfile(
+    name="tokens",
+    operations=(
+        OperationProfile("transfer", "write"),
+        OperationProfile("get_balance", "read"),
+    ),
+    counted=("transfer",),
+    audited=("transfer",),
+    main_read="get_balance",
+    noun="transfer",
+    plural="transfers",
+    file="/nowhere/workload.py",
+    digests=(SourceDigest("workload.py", "a" * 64),),
+)
+UNAUDITED = replace(TOKENS, audited=())
+SHOP_WORDS = re.compile(
+    r"\b(orders?|buyers?|shop|shoppers?|customers?|candles?|catalogue|browse|stock|"
+    r"money|place_order)\b",
+    re.IGNORECASE,
+)
+Keys = Callable[[list[str]], list[str]]
+
+
+def profile(kind: str, first: str, second: str) -> WorkloadProfile:
+    """Return a workload with two counted operations of one kind."""
+    return replace(
+        TOKENS,
+        operations=(OperationProfile(first, kind), OperationProfile(second, kind)),
+        counted=(first, second),
+        audited=(first, second) if kind == "write" else (),
+        main_read=first if kind == "read" else "",
+        noun=kind,
+        plural=f"{kind}s",
+    )
+
+
+def stored_run(
+    root: Path, workload: WorkloadProfile, read_back: Keys = list
+) -> RunFolder:
+    """Store a run of one server that is down for 6 s. Each of the workload's two
+    operations runs ten times a second; the first takes 10 ms, and the second 30 ms.
+    `read_back` turns the acknowledged keys into the stored ones.
+    """
+    tables = tomllib.loads(made_run.SCENARIO.source) | {"summary": "A test."}
+    text = tomlkit.dumps(with_workload(tables, "made.toml", True, workload))
+    run = RunFolder.create(root, "made")
+    (run.path / "scenario.toml").write_text(text)
+    made_run.add_target(
+        run, made_run.descriptor("central", "single", ["server"]), 10, 6
+    )
+    trial = run.trial("single", 1)
+    records = [
+        replace(
+            record,
+            session=2 * record.session + record.step,
+            step=0,
+            operation=workload.names[record.step],
+            visit=workload.names[record.step],
+            final_ns=record.final_ns + record.step * 20 * made_run.MS,
+            order=None,
+            amount=None,
+        )
+        for record in iterate_records(trial / "history.jsonl")
+    ]
+    for name in ("history.jsonl", "audit.json"):
+        (trial / name).unlink()
+    history = LineWriter(trial / "history.jsonl")
+    for record in records:
+        history.record(record)
+    history.close()
+    if workload.audited:
+        written = [r for r in records if r.operation in workload.audited]
+        keys = read_back([r.reference for r in written if r.outcome == "ok"])
+        write_json(trial / "audit.json", audit_json(Audit.of_keys(keys)))
+    scenario = asdict(parse_scenario(text, "made.toml"))
+    del scenario["source"]
+    manifest = made_run.manifest_of(run, ["single"], text) | {"scenario": scenario}
+    write_json(run.path / MANIFEST, manifest)
+    return run
+
+
+def main(words: list[str]) -> int:
+    """Run a command of `chandlery bench` in this process, and return its exit code."""
+    parser = argparse.ArgumentParser()
+    configure(parser)
+    arguments = parser.parse_args(words)
+    return int(arguments.run(arguments))
+
+
+def outputs_of(result: RunResult) -> dict[str, str]:
+    """Return the text that a reader sees in each format."""
+    page = write_page(result, result.folder / "report.html").read_text()
+    hidden = r"<(script|style|pre)\b.*?</\1>|<[^>]*>"
+    gate = conditions_of(result, result)
+    return {
+        "html": re.sub(hidden, " ", page, flags=re.DOTALL),
+        "markdown": page_of(result),
+        "terminal": " ".join(summary_lines(result)),
+        "progress": trial_line(result.targets[0].trials[0]),
+        "gate": " ".join(f"{one.name}: {one.detail}" for one in gate),
+    }
+
+
+@pytest.mark.parametrize(
+    "workload",
+    [
+        TOKENS,
+        UNAUDITED,
+        profile("write", "mint", "burn"),
+        profile("read", "get", "find"),
+    ],
+    ids=["one write", "no read-back", "two writes", "only reads"],
+)
+def test_every_output_uses_the_workloads_words_and_none_of_the_shops(
+    tmp_path: Path, workload: WorkloadProfile
+) -> None:
+    result = analyse_run(stored_run(tmp_path, workload))
+    outputs = outputs_of(result)
+    for name, text in outputs.items():
+        assert SHOP_WORDS.findall(text) == [], name
+        assert workload.plural in text, name
+        assert ("not audited" in text) is (not workload.audited), name
+    outputs["diff"] = " ".join(one.sentence for one in differences(result, result))
+    for name in ("html", "markdown", "terminal", "diff"):
+        assert all(operation in outputs[name] for operation in workload.names), name
+
+
+@pytest.mark.parametrize("kind", ["write", "read"])
+def test_several_counted_operations_are_pooled(tmp_path: Path, kind: str) -> None:
+    figures = figures_of(analyse_run(stored_run(tmp_path, profile(kind, "a", "b"))))
+    (target,) = figures["targets"]
+    medians = {
+        name: one["median"] for name, one in target["medians"]["declared"].items()
+    }
+    assert medians["goodput_orders_per_s"] == pytest.approx(20, rel=0.01)
+    assert medians["a.latency_ms_p50"] == pytest.approx(10, rel=0.01)
+    assert medians["b.latency_ms_p50"] == pytest.approx(30, rel=0.01)
+    assert medians["order_latency_ms_p95"] == pytest.approx(30, rel=0.01)
+    assert target["outages"][0]["outage_s"] == pytest.approx(6, abs=0.2)
+    assert target["outages"][0]["left"] == 120
+
+
+@pytest.mark.parametrize(
+    ("read_back", "kind", "words"),
+    [
+        (lambda keys: keys[:-2], "lost", "2 of"),
+        (lambda keys: keys + keys[-2:], "duplicated", "2 were applied more than once"),
+        (lambda keys: [*keys, "x", "y"], "unexpected", "2 were unexpected"),
+    ],
+)
+def test_the_audit_finds_wrong_writes_by_their_keys(
+    tmp_path: Path, read_back: Keys, kind: str, words: str
+) -> None:
+    run = stored_run(tmp_path, profile("write", "mint", "burn"), read_back)
+    result = analyse_run(run)
+    counts = figures_of(result)["targets"][0]["trials"][0]["orders"]
+    wrong = {name: counts[name] for name in ("lost", "duplicated", "unexpected")}
+    assert wrong == dict.fromkeys(wrong, 0) | {kind: 2}
+    assert counts["altered"] is None
+    assert words in verdict(result)
+    assert exit_code_of(conditions_of(result, None)) is Exit.CHECK_FAILED
+
+
+def test_a_run_without_a_read_back_reports_no_number_of_losses(tmp_path: Path) -> None:
+    result = analyse_run(stored_run(tmp_path, UNAUDITED))
+    for name, text in outputs_of(result).items():
+        assert not re.search(
+            r"was lost|\b0 of \S+ transfers lost|\bpass(ed)?\b(?! --)", text
+        ), name
+    figures = figures_of(result)
+    (target,) = figures["targets"]
+    assert figures["audited"] is False
+    assert target["outages"][0]["orders_lost"] is None
+    assert target["trials"][0]["orders"] is None
+    assert result.is_valid
+    assert result.passes
+
+
+def test_the_gate_passes_unaudited_writes_only_on_request(tmp_path: Path) -> None:
+    path = str(stored_run(tmp_path, UNAUDITED).path)
+    assert main(["gate", path]) == Exit.INVALID_MEASUREMENT
+    assert main(["gate", path, "--allow-unaudited"]) == Exit.OK
+    assert (
+        main(["gate", str(stored_run(tmp_path, profile("read", "a", "b")).path)])
+        == Exit.OK
+    )
+
+
+def test_a_write_that_is_excluded_from_the_audit_is_named(tmp_path: Path) -> None:
+    workload = replace(profile("write", "mint", "ping"), audited=("mint",))
+    result = analyse_run(stored_run(tmp_path, workload))
+    assert result.passes
+    assert "ping were not audited" in verdict(result)
+    assert "not audited: ping" in [one.detail for one in conditions_of(result, None)]
+
+
+def test_a_missing_read_back_of_an_audited_workload_fails(tmp_path: Path) -> None:
+    run = stored_run(tmp_path, TOKENS)
+    (run.trial("single", 1) / "audit.json").unlink()
+    result = analyse_run(run)
+    assert not result.passes
+    assert "not audited" in verdict(result)
+    assert "lost" not in verdict(result)
+
+
+def test_names_with_markup_stay_text_in_every_format(tmp_path: Path) -> None:
+    markup = "<img src=x>[a](b)|*c*"
+    workload = replace(
+        profile("write", f"{markup}1", "b"),
+        name=markup,
+        noun=markup,
+        plural=f"{markup}s\x1b",
+    )
+    result = analyse_run(stored_run(tmp_path, workload))
+    page = write_page(result, tmp_path / "report.html").read_text()
+    assert "<img" not in page
+    assert escape(markup) in page
+    markdown = publish(result, tmp_path / "page").read_text()
+    assert escape_markdown(markup) == r"\<img src=x\>\[a\](b)&#124;\*c\*"
+    assert escape_markdown(markup) in markdown
+    assert not re.search(r"(?<!\\)<img|\|\*c", markdown)
+    assert "\x1b" not in "".join(summary_lines(result))
+    images = [ElementTree.parse(path) for path in (tmp_path / "page").glob("*.svg")]
+    assert any(markup in "".join(image.getroot().itertext()) for image in images)
+
+
+def test_a_published_run_keeps_operations_named_like_stored_keys(
+    tmp_path: Path,
+) -> None:
+    result = analyse_run(stored_run(tmp_path, profile("write", "curve", "workload")))
+    publish(result, tmp_path / "page")
+    published = read_run(RunFolder.open(tmp_path / "page"))
+    assert summary_lines(published) == summary_lines(result)
+
+
+def test_commands_on_a_stored_run_do_not_execute_its_workload(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file, marker = tmp_path / "workload.py", tmp_path / "executed"
+    file.write_text(f"open({str(marker)!r}, 'w').close()\n")
+    run = stored_run(tmp_path, replace(TOKENS, file=str(file))).path
+    (run / "workload.py").write_text(file.read_text())
+    assert main(["report", str(run), "--json"]) == Exit.OK
+    assert json.loads(capsys.readouterr().out)["workload"]["counted"] == ["transfer"]
+    assert main(["publish", str(run), "--to", str(tmp_path / "page")]) == Exit.OK
+    assert main(["diff", str(run), str(tmp_path / "page")]) == Exit.OK
+    assert main(["gate", str(run)]) == Exit.OK
+    assert not marker.exists()
+
+
+def test_runs_can_be_compared_after_the_workloads_code_changed(tmp_path: Path) -> None:
+    edited = replace(TOKENS, digests=(SourceDigest("workload.py", "b" * 64),))
+    before, after = (analyse_run(stored_run(tmp_path, one)) for one in (TOKENS, edited))
+    (line,) = conditions(before.manifest, after.manifest)
+    assert line.startswith("workload file workload.py")
+    assert any(
+        "transfer latency p50" in one.name for one in conditions_of(after, before)
+    )
+
+
+def test_runs_of_different_workloads_are_not_compared(tmp_path: Path) -> None:
+    tokens = analyse_run(stored_run(tmp_path, TOKENS))
+    shop = analyse_run(made_run.make_run(tmp_path))
+    assert differences(shop, tokens) == differences(tokens, shop) == []
+    assert "workload name: candle shop and tokens" in conditions(
+        shop.manifest, tokens.manifest
+    )
+    with pytest.raises(BenchError, match="different workloads"):
+        conditions_of(tokens, shop)
