@@ -11,12 +11,15 @@ import time
 from collections.abc import Iterator
 from math import inf
 from statistics import median_low
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from chandlery.node.app.reachability import hindrance
+from chandlery.node.app.status_types import (
+    Settings,
+    Status,
+    ValidatorStatus,
+)
 from chandlery.node.chain.changes import Change
-
-Status = dict[str, Any]
 
 # Each of the following constants identifies a diagnosed problem, or is the prefix of an
 # identifier. `watches.py` uses the identifiers to detect that a problem has ended.
@@ -92,8 +95,8 @@ def round_trips_ms(status: Status) -> dict[tuple[str, str], float]:
     own = status.get("node", "")
     for row in status["validators"]:
         told = dict(row.get("round_trips_ms") or {})
-        if not row.get("self") and row.get("round_trip_ms") is not None:
-            told[own] = row["round_trip_ms"]
+        if not row.get("self") and (own_ms := row.get("round_trip_ms")) is not None:
+            told[own] = own_ms
         for other, ms in told.items():
             if other != row["address"]:
                 pair = min(other, row["address"]), max(other, row["address"])
@@ -230,7 +233,7 @@ def announcements(status: Status) -> Iterator[tuple[str, str]]:
 
 
 def difference(
-    now: Status, later: Status, nothing: str = "the settings stay as they are"
+    now: Settings, later: Settings, nothing: str = "the settings stay as they are"
 ) -> str:
     """Describe the differences between the current and the future chain settings.
 
@@ -455,13 +458,13 @@ def is_taking_part(address: str, status: Status) -> bool:
     return bool(row.get("self") or (signed or 0) >= status["head"]["height"] - 1)
 
 
-def _gone(status: Status) -> list[Status]:
+def _gone(status: Status) -> list[ValidatorStatus]:
     """Return the status rows of the validators that do not take part in consensus."""
     is_validator = _is_validator(status)
     return [row for row in status["validators"] if _is_gone(row, status, is_validator)]
 
 
-def _is_gone(row: Status, status: Status, is_validator: bool) -> bool:
+def _is_gone(row: ValidatorStatus, status: Status, is_validator: bool) -> bool:
     """Return whether the validator described by `row` is absent from consensus.
 
     `is_validator` says whether `status` comes from a validator. A validator can detect
@@ -481,7 +484,7 @@ def _is_gone(row: Status, status: Status, is_validator: bool) -> bool:
     return is_validator and not row["connected"] and "signs" not in row
 
 
-def _shown_absence(row: Status, status: Status) -> str:
+def _shown_absence(row: ValidatorStatus, status: Status) -> str:
     """Return a missing validator's address and what is known about its absence."""
     address, known = row["address"], []
     if not row.get("has_log", True):
@@ -489,9 +492,9 @@ def _shown_absence(row: Status, status: Status) -> str:
             "lost its safety log and does not sign: it resumes automatically after "
             "`chandlery join --key`, and otherwise needs `chandlery recover`"
         )
-    elif row.get("signed_age_s") is not None:
+    elif (age_s := row.get("signed_age_s")) is not None:
         connected = "connected, but " if row["connected"] else ""
-        age, height = duration(row["signed_age_s"]), row["signed_height"]
+        age, height = duration(age_s), row["signed_height"]
         known.append(f"{connected}signed nothing since block {height}, {age} ago")
     if reason := (status.get("unreachable") or {}).get(address):
         known.append(reason)
@@ -558,15 +561,14 @@ def _own_links(status: Status) -> Iterator[Finding]:
                 "it signs: check the network between them; other validators relay "
                 "their messages meanwhile",
             )
-    if status.get("syncing"):
-        now, goal = (
-            int(status["syncing"][k], 16) for k in ("currentBlock", "highestBlock")
-        )
+    if syncing := status.get("syncing"):
+        now, goal = (int(syncing[k], 16) for k in ("currentBlock", "highestBlock"))
         yield Finding(CATCHING_UP, f"catching up: block {now} of {goal}")
 
 
 def _behind_pruned_peers(status: Status) -> Finding:
-    height, goal = status["head"]["height"], int(status["syncing"]["highestBlock"], 16)
+    height, syncing = status["head"]["height"], status["syncing"]
+    goal = int(syncing["highestBlock"], 16) if syncing else height
     return Finding(
         NEEDS_SNAPSHOT,
         f"this node is at block {height} of {goal} and cannot catch up, because its "
@@ -576,7 +578,7 @@ def _behind_pruned_peers(status: Status) -> Finding:
     )
 
 
-def _is_apart(row: Status) -> bool:
+def _is_apart(row: ValidatorStatus) -> bool:
     return bool(not row["connected"] and not row.get("self") and row.get("signs"))
 
 
@@ -681,10 +683,8 @@ def _continued(status: Status) -> Iterator[Finding]:
 
 def _versions(status: Status) -> Iterator[Finding]:
     own = status.get("version")
-    told = {
-        row["address"]: row.get("version")
-        for row in (*status["validators"], *status.get("peers", ()))
-    }
+    told = {row["address"]: row.get("version") for row in status["validators"]}
+    told |= {peer["address"]: peer.get("version") for peer in status.get("peers", ())}
     for address, version in told.items():
         if own and version and version != own:
             words = (

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import uvloop
 
@@ -94,6 +94,9 @@ from chandlery.node.transport.mesh import Mesh
 from chandlery.node.transport.settings import Invitations
 from chandlery.node.txpool.pool import TxPool
 from chandlery.node.txpool.queues import PoolLimits
+
+if TYPE_CHECKING:
+    from chandlery.node.app.status_types import Status
 
 COLLECTOR_THRESHOLDS = 50_000, 20, 20
 GIVE_BACK_S = 60.0
@@ -460,7 +463,7 @@ async def _log_warnings(chain: NodeChain, disk: DiskSpace, folder: Path) -> None
     """Log stalls, faults and low disk space periodically, until cancelled."""
     starts, stalls, others = StartWatch(), StallWatch(), TroubleWatch()
     while True:
-        status = chain.status()
+        status = cast("Status", chain.status())
         if said := starts.sentence(status):
             log.info(said)
         sentences = [
@@ -538,7 +541,7 @@ def _collector(
         }
 
     def status() -> dict[str, Any]:
-        found = chain.status()
+        found = cast("Status", chain.status())
         return {
             **found,
             "faults": len(findings(found)),

@@ -10,9 +10,12 @@ import logging
 import socket
 from collections.abc import Callable, Iterable
 from ipaddress import ip_address
-from typing import Any
 
 from chandlery.common.endpoints import place_of
+from chandlery.node.app.status_types import (
+    PeerStatus,
+    Status,
+)
 from chandlery.node.config import AUTO, P2pConfig
 from chandlery.node.gossip.records import is_near
 
@@ -78,8 +81,6 @@ def is_own(host: str) -> bool:
     return False
 
 
-Status = dict[str, Any]
-
 PROBE_S = 3.0
 
 
@@ -143,12 +144,12 @@ def reaches_itself(status: Status) -> bool:
     return True
 
 
-def _far_peers(status: Status) -> list[Status]:
+def _far_peers(status: Status) -> list[PeerStatus]:
     """Return the peers on other machines."""
     return [peer for peer in status.get("peers", ()) if not is_near(_host(peer))]
 
 
-def _host(peer: Status) -> str:
+def _host(peer: PeerStatus) -> str:
     """Return a peer's host. The endpoint of an inbound peer has no port."""
     endpoint = str(peer.get("endpoint") or "localhost")
     return endpoint if peer.get("inbound") else endpoint.rpartition(":")[0]

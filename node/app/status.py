@@ -7,8 +7,14 @@ from collections.abc import Mapping
 from enum import StrEnum
 from importlib.metadata import version
 from types import MappingProxyType
-from typing import Any
 
+from chandlery.node.app.status_types import (
+    ConsensusStatus,
+    ContinuationStatus,
+    PeerStatus,
+    Status,
+    ValidatorStatus,
+)
 from chandlery.node.chain.changes import Change
 from chandlery.node.chain.genesis import Genesis
 from chandlery.node.chain.validators import Continuation, quorum
@@ -43,7 +49,7 @@ def status_json(
     now_ms: int,
     wall_s: int | None = None,
     peers: Mapping[Address, PeerDetails] = MappingProxyType({}),
-) -> dict[str, Any]:
+) -> Status:
     """Return a node's status as a JSON-serializable dict.
 
     `now_ms` is the current time on the node's monotonic clock. `peers` holds connection
@@ -74,7 +80,7 @@ def status_json(
         "starts_in_s": status.starts_in_s or None,
         "max_clock_drift_s": genesis.consensus.max_clock_drift_s,
         "settings": Change.of(status.consensus, status.height + 1).to_json(),
-        "next_settings": status.next_change and status.next_change.to_json(),
+        "next_settings": status.next_change.to_json() if status.next_change else None,
         "consensus": _consensus(engine, status, now_ms),
         "quorum": engine.quorum if engine else quorum(len(status.validators)),
         "validators": _validators(engine, status, own, peers),
@@ -95,7 +101,7 @@ def status_json(
     }
 
 
-def _peer(peer: PeerInfo, details: Mapping[Address, PeerDetails]) -> dict[str, Any]:
+def _peer(peer: PeerInfo, details: Mapping[Address, PeerDetails]) -> PeerStatus:
     return {
         "address": hex_data(peer.address),
         "endpoint": peer.endpoint,
@@ -106,7 +112,7 @@ def _peer(peer: PeerInfo, details: Mapping[Address, PeerDetails]) -> dict[str, A
     }
 
 
-def _continued(record: Continuation) -> dict[str, Any]:
+def _continued(record: Continuation) -> ContinuationStatus:
     return {
         "after": record.height,
         "without": list(map(hex_data, record.lost)),
@@ -126,7 +132,7 @@ def _seconds(age_ms: int | None) -> float | None:
 
 def _consensus(
     engine: EngineStatus | None, status: DriverStatus, now_ms: int
-) -> dict[str, Any]:
+) -> ConsensusStatus:
     if engine is None:
         return {
             "height": status.height + 1,
@@ -180,14 +186,14 @@ def _validators(
     status: DriverStatus,
     own: Address,
     peer_details: Mapping[Address, PeerDetails],
-) -> list[dict[str, Any]]:
+) -> list[ValidatorStatus]:
     wires = {peer.address: peer.wire_version for peer in status.peers}
     wires[own] = NEWEST_WIRE
     members = engine.validators if engine else status.validators
     heard = _heard(engine) if engine else {}
     present = engine.present if engine else ()
     silent = (*status.participation.silent, *status.lost_logs)
-    rows = []
+    rows: list[ValidatorStatus] = []
     for member in members:
         height, age_ms = status.participation.last_signed.get(member, (None, None))
         peer = peer_details.get(member, NOBODY)

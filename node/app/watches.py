@@ -27,12 +27,14 @@ from chandlery.node.app.diagnosis import (
     NOT_SIGNING,
     STALL,
     START,
-    Status,
     clocks_off,
     findings,
     is_taking_part,
     remarks_by_subject,
     shown,
+)
+from chandlery.node.app.status_types import (
+    Status,
 )
 
 FIRST_S = 60.0

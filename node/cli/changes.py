@@ -22,6 +22,9 @@ from chandlery.common.commands import (
 from chandlery.common.jsonrpc import RpcAnswerError, call
 from chandlery.common.node_urls import rpc_url
 from chandlery.node.app.diagnosis import difference, left_behind, loss
+from chandlery.node.app.status_types import (
+    Status,
+)
 from chandlery.node.chain.changes import (
     CHANGES_CONTRACT,
     DEPLOYER,
@@ -158,7 +161,7 @@ def run_list(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _print_releases(status: dict[str, Any], coming: dict[str, Any] | None) -> None:
+def _print_releases(status: Status, coming: dict[str, Any] | None) -> None:
     """Print each validator's software release, and whether the release supports the
     next scheduled change to the chain's settings.
 
@@ -233,7 +236,7 @@ def run_withdraw(arguments: argparse.Namespace) -> int:
     return _send(arguments, NO_CHANGE, "keep the current settings")
 
 
-def _vote(arguments: argparse.Namespace, change: Change, status: dict[str, Any]) -> int:
+def _vote(arguments: argparse.Namespace, change: Change, status: Status) -> int:
     if not arguments.anyway:
         _check_followers(change, status)
         _check_machine(arguments.node, change, status)
@@ -271,7 +274,7 @@ def _send(arguments: argparse.Namespace, word: int, what: str) -> int:
     return int(Exit.OK)
 
 
-def _check_followers(change: Change, status: dict[str, Any]) -> None:
+def _check_followers(change: Change, status: Status) -> None:
     """Check that the validators' software supports a change to the chain's settings.
 
     A hard fork needs the support of all validators, and any other change needs a
@@ -292,7 +295,7 @@ def _check_followers(change: Change, status: dict[str, Any]) -> None:
     print(told, file=sys.stderr)
 
 
-def _check_machine(node: Path, change: Change, status: dict[str, Any]) -> None:
+def _check_machine(node: Path, change: Change, status: Status) -> None:
     """Raise CommandError if this machine is too slow for the proposed chain settings.
 
     The speed is checked only if the proposal raises the ratio of block gas limit to
@@ -347,7 +350,7 @@ def _is_deployed(url: str) -> bool:
     )
 
 
-def _status(url: str) -> dict[str, Any]:
+def _status(url: str) -> Status:
     status = network_status(call(url, "qbft_status"), url)
     if "settings" not in status:
         raise CommandError(
@@ -373,7 +376,7 @@ def _votes_by_proposal(url: str) -> dict[int, list[str]]:
     return found
 
 
-def _is_open(word: int, status: dict[str, Any]) -> bool:
+def _is_open(word: int, status: Status) -> bool:
     """Return whether a proposal is still open for votes. A proposal is closed once it
     has been accepted, or once the chain has reached the height at which it would apply.
     """
@@ -384,7 +387,7 @@ def _is_open(word: int, status: dict[str, Any]) -> bool:
     return Change.decode(word).height > status["head"]["height"] and not is_decided
 
 
-def _proposal(word: int, voters: list[str], status: dict[str, Any]) -> dict[str, Any]:
+def _proposal(word: int, voters: list[str], status: Status) -> dict[str, Any]:
     change = Change.decode(word)
     told, behind = change.to_json(), left_behind(status, change)
     what = _shown(told, status)
@@ -393,7 +396,7 @@ def _proposal(word: int, voters: list[str], status: dict[str, Any]) -> dict[str,
     return {**told, "change": what, "voted": voters, "left_behind": behind}
 
 
-def _shown(settings: dict[str, Any], status: dict[str, Any]) -> str:
+def _shown(settings: dict[str, Any], status: Status) -> str:
     return difference(status["settings"], settings)
 
 

@@ -5,7 +5,7 @@ diagnoses its problems.
 import argparse
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from chandlery.common.commands import (
     CommandError,
@@ -24,6 +24,10 @@ from chandlery.node.app.diagnosis import (
     network_findings,
     own_findings,
     remarks,
+)
+from chandlery.node.app.status_types import (
+    Status,
+    ValidatorStatus,
 )
 from chandlery.node.cli.arguments import add_node_argument, node_argument
 
@@ -97,7 +101,7 @@ def status_of(url: str, node: Path | None = None) -> Any:
     return call(url, "qbft_status", token=token)
 
 
-def network_status(status: Any, url: str) -> dict[str, Any]:
+def network_status(status: Any, url: str) -> Status:
     """Return `status` if it comes from a validator or follower. Raises CommandError for
     a dev chain or any other server.
     """
@@ -107,11 +111,11 @@ def network_status(status: Any, url: str) -> dict[str, Any]:
                 f"{url} is a development chain, which has no validator network"
             )
         if all(isinstance(status.get(name), kind) for name, kind in PARTS.items()):
-            return status
+            return cast("Status", status)
     raise CommandError(f"{url} returned a status that this version does not understand")
 
 
-def summary(status: dict[str, Any]) -> list[tuple[str, str]]:
+def summary(status: Status) -> list[tuple[str, str]]:
     """Return the labels and values that `status` prints above the validator table."""
     consensus = status["consensus"]
     head = status["head"]
@@ -132,7 +136,7 @@ def summary(status: dict[str, Any]) -> list[tuple[str, str]]:
     ]
 
 
-def _trip(row: dict[str, Any]) -> str:
+def _trip(row: ValidatorStatus) -> str:
     """Format the round-trip time to a validator."""
     ms = row.get("round_trip_ms")
     return "-" if ms is None or row.get("self") else f"{ms} ms"
@@ -179,7 +183,7 @@ def _examine(directory: Path) -> tuple[list[str], list[str]]:
     are taken from the status of the node with the highest block.
     """
     faults, notes = [], []
-    found: list[tuple[NodePlace, dict[str, Any]]] = []
+    found: list[tuple[NodePlace, Status]] = []
     places = places_of(directory)
     for place in places:
         try:
