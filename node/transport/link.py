@@ -6,9 +6,7 @@
     while (frame := link.next_frame()) is not None: ...
 
 Received bytes are parsed only when `next_frame` is called, so a rate-limited peer costs
-no CPU time while it is paused. `next_frame` finds the end of each frame. It unmasks a
-short binary message, such as a vote, directly, because the library's incremental parser
-costs more than the consensus engine does. Every other frame goes to the library.
+no CPU time while it is paused.
 
 Two kinds of input raise FrameError. The first is a fragmented message. Nodes never send
 fragments, and one-byte fragments would cost the receiver a hundred times the sender's
@@ -23,6 +21,7 @@ import contextlib
 import logging
 import socket
 import ssl
+from collections import deque
 from collections.abc import Callable, Mapping
 from hashlib import sha256
 from typing import cast
@@ -33,7 +32,7 @@ from websockets.datastructures import Headers
 from websockets.exceptions import InvalidHeader
 from websockets.frames import CloseCode, Frame, Opcode
 from websockets.http11 import Request, Response
-from websockets.protocol import Protocol, Side, State
+from websockets.protocol import Protocol, State
 from websockets.server import ServerProtocol
 from websockets.uri import parse_uri
 
@@ -44,11 +43,9 @@ from chandlery.node.transport.handshake import HandshakeRefused
 from chandlery.node.transport.settings import DialTarget
 
 PARSED_BYTES = 4_096
-"""Maximum size of a message that is unmasked without the library, which is faster for
-longer ones.
+"""Maximum number of received bytes that are parsed in one step. The limit keeps a step
+to a few milliseconds, even if the bytes consist of many tiny WebSocket frames.
 """
-WHOLE_BINARY = 0x82
-"""The first byte of an unfragmented binary frame without extensions."""
 UPGRADE_HEADERS = "Connection", "Upgrade", "Sec-WebSocket-Key", "Sec-WebSocket-Version"
 
 _quiet = logging.getLogger(f"{__name__}.websockets")
@@ -65,25 +62,6 @@ def _ignore(_: int) -> None:
     """Do nothing. This is the default for the `Link.on_read` callback."""
 
 
-def _header_of(data: bytearray) -> tuple[bool, int, int]:
-    """Return whether the first frame in `data` is masked, the size of its header and
-    the size of its payload. Only the header size is meaningful while `data` is shorter
-    than that.
-    """
-    second = data[1] if len(data) > 1 else 0
-    is_masked, size, length = second >= 0x80, 2, second & 0x7F
-    if length >= 126:
-        size = 4 if length == 126 else 10
-        length = int.from_bytes(data[2:size])
-    return is_masked, size + 4 * is_masked, length
-
-
-def _unmask(payload: bytes, key: bytes) -> bytes:
-    size = len(payload)
-    mask = (key * (size // 4 + 1))[:size]
-    return (int.from_bytes(payload) ^ int.from_bytes(mask)).to_bytes(size)
-
-
 class Link(asyncio.Protocol):
     """One connection to a peer."""
 
@@ -96,8 +74,10 @@ class Link(asyncio.Protocol):
         self._core = core
         self._previous = previous
         self._transport: asyncio.Transport
-        self._expects_mask = core.side is Side.SERVER
-        self._unparsed = bytearray()
+        self._unparsed: deque[memoryview] = deque()
+        self._events: deque[Request | Response | Frame] = deque()
+        self._unframed_bytes = 0
+        """The number of bytes parsed since the last complete WebSocket frame."""
         self._progress_timer: asyncio.TimerHandle | None = None
         self._is_too_slow = False
         self.reads = 0
@@ -182,22 +162,16 @@ class Link(asyncio.Protocol):
     async def _response(self) -> Response:
         arrived = asyncio.Event()
         self.on_read = lambda _: arrived.set()
-        fed = 0
-        while not (events := self._core.events_received()):
-            if fed < len(self._unparsed):
-                # The peer's first frames may follow the headers in the same read.
-                end = self._unparsed.find(b"\r\n\r\n") + 4
-                end = end if end > max(fed, 3) else len(self._unparsed)
-                self._core.receive_data(bytes(self._unparsed[fed:end]))
-                fed = end
+        while not self._events:
+            if self._unparsed:
+                self._parse()
             elif self.lost.is_set() or self._core.handshake_exc is not None:
                 raise ConnectionError("no valid response to the upgrade")
             else:
                 await arrived.wait()
                 arrived.clear()
-        del self._unparsed[:fed]
         self.on_read = _ignore
-        response = cast("Response", events[0])
+        response = cast("Response", self._events.popleft())
         if response.status_code == 101 and self._core.handshake_exc is not None:
             raise ConnectionError("no valid response to the upgrade")
         return response
@@ -211,7 +185,7 @@ class Link(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._core.state is State.OPEN or self._core.state is State.CONNECTING:
             self.reads += 1
-            self._unparsed += data
+            self._unparsed.append(memoryview(data))
             self.on_read(len(data))
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -230,54 +204,45 @@ class Link(asyncio.Protocol):
 
         The caller need not answer a ping frame, because the pong is sent automatically.
         """
-        data = self._unparsed
-        if not data:
-            return None
-        if self._is_too_slow:
-            raise FrameError("WebSocket: a message that comes too slowly")
-        is_masked, start, length = _header_of(data)
-        end = start + length
-        is_allowed = (
-            is_masked == self._expects_mask and length <= limits.MAX_FRAME_BYTES
-        )
-        if len(data) < (end if is_allowed else start):
-            if self._progress_timer is None:
-                self._watch_progress(0)
-            return None
-        if self._progress_timer is not None:
-            self._progress_timer.cancel()
-            self._progress_timer = None
-        frame = bytes(data[:end])
-        del data[:end]
-        if frame[0] != WHOLE_BINARY or not is_allowed or length > PARSED_BYTES:
-            return self._parse(frame)
-        if is_masked:
-            return Opcode.BINARY, _unmask(frame[start:], frame[start - 4 : start])
-        return Opcode.BINARY, frame[start:]
-
-    def _parse(self, data: bytes) -> tuple[Opcode, bytes]:
-        """Pass one frame to the library, which answers pings and close frames."""
-        self._core.receive_data(data)
-        self._flush()
-        events = self._core.events_received()
-        if not events:
-            raise FrameError(f"WebSocket: {self._core.parser_exc}")
-        frame = cast("Frame", events[0])
+        while not self._events:
+            if self._is_too_slow:
+                raise FrameError("WebSocket: a message that comes too slowly")
+            if self._core.parser_exc is not None:
+                raise FrameError(f"WebSocket: {self._core.parser_exc}")
+            if not self._unparsed:
+                return None
+            self._parse()
+        frame = cast("Frame", self._events.popleft())
         if not frame.fin:
             raise FrameError("WebSocket: fragmented messages are not allowed")
         return frame.opcode, bytes(frame.data)
 
-    def _watch_progress(self, received_bytes: int) -> None:
-        least = received_bytes + limits.SLOW_BYTES_PER_S * limits.SLOW_S
+    def _parse(self) -> None:
+        data = self._unparsed.popleft()
+        if len(data) > PARSED_BYTES:
+            self._unparsed.appendleft(data[PARSED_BYTES:])
+        piece = bytes(data[:PARSED_BYTES])
+        self._core.receive_data(piece)
+        self._flush()
+        self._events.extend(self._core.events_received())
+        self._unframed_bytes = 0 if self._events else self._unframed_bytes + len(piece)
+        if self._events and self._progress_timer is not None:
+            self._progress_timer.cancel()
+            self._progress_timer = None
+        elif not self._events and self._progress_timer is None:
+            self._watch_progress()
+
+    def _watch_progress(self) -> None:
+        least = self._unframed_bytes + limits.SLOW_BYTES_PER_S * limits.SLOW_S
         later = asyncio.get_running_loop().call_later
         self._progress_timer = later(limits.SLOW_S, self._check_progress, least)
 
     def _check_progress(self, least_bytes: float) -> None:
-        if len(self._unparsed) < least_bytes:
+        if self._unframed_bytes + sum(map(len, self._unparsed)) < least_bytes:
             self._is_too_slow = True
             self.on_read(0)
         elif not self._transport.is_closing():
-            self._watch_progress(len(self._unparsed))
+            self._watch_progress()
 
     def set_reading(self, is_on: bool) -> None:
         """Resume or pause reading. While paused, data stays in the kernel's buffers."""
@@ -350,5 +315,6 @@ class Link(asyncio.Protocol):
         if self._progress_timer is not None:
             self._progress_timer.cancel()
         self._unparsed.clear()
+        self._events.clear()
         self._core.receive_eof()
         drop_frames(self._core.parser_exc)

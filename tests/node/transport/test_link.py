@@ -3,17 +3,13 @@ rejected.
 """
 
 import asyncio
-from itertools import pairwise, product
+from itertools import pairwise
 from random import Random
 
 import pytest
-from websockets.client import ClientProtocol
-from websockets.frames import Frame, Opcode
 from websockets.protocol import State
 from websockets.server import ServerProtocol
-from websockets.uri import parse_uri
 
-from chandlery.node.transport import limits
 from chandlery.node.transport.frames import FrameError
 from chandlery.node.transport.link import PARSED_BYTES, Link
 from tests.node.transport.wire import BINARY, CONTINUATION, PING, frame
@@ -66,57 +62,6 @@ async def test_the_first_fragment_is_an_error(piece: tuple[int, bool]) -> None:
     for seed in range(10):
         with pytest.raises(FrameError, match="WebSocket"):
             received(data, Random(seed))
-
-
-@pytest.mark.parametrize("is_server", [True, False])
-@pytest.mark.parametrize("size", [0, 5, 126, PARSED_BYTES, PARSED_BYTES + 1])
-async def test_every_frame_header_gives_the_result_of_the_library(
-    is_server: bool, size: int
-) -> None:
-    def new_core() -> ServerProtocol | ClientProtocol:
-        if is_server:
-            return ServerProtocol(state=State.OPEN)
-        return ClientProtocol(parse_uri("ws://peer"), state=State.OPEN)
-
-    random = Random(size)
-    for first, is_masked in product(range(256), (False, True)):
-        sender = Frame(Opcode.BINARY, random.randbytes(size))
-        data = bytes([first]) + sender.serialize(mask=is_masked)[1:]
-        library, link = new_core(), Link(new_core())
-        library.receive_data(data)
-        link.connection_made(Written())
-        link.data_received(data)
-        match library.events_received():
-            case [Frame(fin=True) as expected]:
-                assert link.next_frame() == (expected.opcode, expected.data)
-            case _:
-                with pytest.raises(FrameError, match="WebSocket"):
-                    link.next_frame()
-
-
-async def test_an_oversized_message_is_refused_by_its_header() -> None:
-    link, _ = new_link()
-    length = (limits.MAX_FRAME_BYTES + 1).to_bytes(8)
-    link.data_received(b"\x82\xff" + length + b"mask")
-    with pytest.raises(FrameError, match="WebSocket"):
-        link.next_frame()
-
-
-@pytest.mark.parametrize("piece_bytes", [1, 3, 50, 1_000])
-async def test_frames_that_follow_the_upgrade_response_are_delivered(
-    piece_bytes: int,
-) -> None:
-    client = ClientProtocol(parse_uri("ws://peer"))
-    response = ServerProtocol().accept(client.connect())
-    data = response.serialize() + b"\x82\x04\r\n\r\n" + b"\x82\x01a"
-    link = Link(client)
-    link.connection_made(Written())
-    upgrade = asyncio.create_task(link._response())
-    for at in range(0, len(data), piece_bytes):
-        link.data_received(data[at : at + piece_bytes])
-        await asyncio.sleep(0)
-    assert (await upgrade).status_code == 101
-    assert [each for _, each in iter(link.next_frame, None)] == [b"\r\n\r\n", b"a"]
 
 
 async def test_a_flood_of_pings_is_parsed_only_as_far_as_it_is_taken() -> None:
