@@ -1,5 +1,7 @@
 # Start with `make compare` and `make test`. `make help` lists all targets.
-PYTHON ?= python3
+# The default is python3, or an optimized build if python3 is not one. The search runs at
+# most once, and only when .venv is created.
+PYTHON ?= $(eval PYTHON := $(shell python3 -I tools/choose_python.py || echo python3))$(PYTHON)
 VENV := .venv
 BIN := $(VENV)/bin
 ROOMS := chandlery_common node shop_contract central_baseline bench
@@ -120,6 +122,7 @@ $(VENV)/.made:
 	@$(BIN)/python -c 'import pip' 2>/dev/null || { \
 	  $(PYTHON) -c 'import sys; v = sys.version_info; v >= (3, 11) or sys.exit("Python 3.11 or newer is needed, this is %d.%d; name another with: make PYTHON=python3.12" % v[:2])' && \
 	  $(PYTHON) -c 'import sys; v = sys.version_info; v < (3, 15) or print("Python %d.%d: pip builds what has no wheels for it yet, with C and Rust compilers; make PYTHON=python3.14 needs none" % v[:2])' && \
+	  echo creating $(VENV) with $(PYTHON) && \
 	  $(PYTHON) -m venv --clear --upgrade-deps $(VENV); } # pip is upgraded because old versions are half as fast
 	@touch $@
 

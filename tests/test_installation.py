@@ -6,6 +6,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import tarfile
 import tomllib
 from importlib.metadata import version
 from pathlib import Path
@@ -94,7 +95,9 @@ def test_every_form_installs_all_files_with_the_same_version(
 @pytest.mark.parametrize("form", ["sdist", "clone without symlinks"])
 def test_an_editable_installation_creates_the_missing_links(sources, form, tmp_path):
     if form == "sdist":
-        shutil.unpack_archive(sources[form], tmp_path, filter="data")
+        # Python before 3.11.4, such as that of Debian 12, has no extraction filters.
+        safely = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
+        shutil.unpack_archive(sources[form], tmp_path, **safely)
     else:
         shutil.copytree(sources[form], tmp_path / "clone")
     (folder,) = tmp_path.iterdir()

@@ -11,6 +11,7 @@ from importlib.metadata import version
 from threading import Lock
 from typing import Any, TypeVar
 
+from chandlery.common.interpreter import is_optimized
 from chandlery.node.app.gas_cap import submit_capped
 from chandlery.node.app.status import Role, status_json
 from chandlery.node.app.watches import DiskSpace
@@ -167,6 +168,7 @@ class NodeChain(Chain):
         """The reason why the configured public JSON-RPC port could not be opened, or ""
         if there is no such problem.
         """
+        self._is_python_optimized = is_optimized()
         self._store: BlockStore = driver.store
         self._readers = ThreadPoolExecutor(
             READER_THREADS, "reader", name_thread, ("reader",)
@@ -378,6 +380,7 @@ class NodeChain(Chain):
             "certificate_days_left": self.certificate_days_left(),
             "why_not_public": self.why_not_public,
             "compiled": is_compiled(),
+            "python_optimized": self._is_python_optimized,
         }
         return {**status, **told, "executor_cpu_s": cpu_s(), "disk": disk}
 

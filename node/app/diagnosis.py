@@ -8,7 +8,7 @@ earlier releases lack some fields; a missing field counts as healthy.
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from math import inf
 from statistics import median_low
 from typing import NamedTuple
@@ -368,6 +368,20 @@ def remarks_by_subject(status: Status) -> list[Finding]:
     found += [Finding("distance", told) for told in [distance(status)] if told]
     drifting = clocks_off(status, CLOCK_REMARKED_S, CLOCK_OFF_S)
     return found + [Finding(*told) for told in (*drifting, *announcements(status))]
+
+
+def slow_python(statuses: Mapping[str, Status]) -> list[str]:
+    """Return one remark about all nodes whose Python is unoptimized, or an empty list.
+    `statuses` maps the name of each node to its status.
+    """
+    slow = [name for name, s in statuses.items() if s.get("python_optimized") is False]
+    if not slow:
+        return []
+    return [
+        f"the Python of {', '.join(slow)} is an unoptimized build, which needs more "
+        "CPU time: reinstall chandlery with an optimized one, such as that of Debian "
+        "or conda-forge"
+    ]
 
 
 # Findings about the network

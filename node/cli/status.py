@@ -24,6 +24,7 @@ from chandlery.node.app.diagnosis import (
     network_findings,
     own_findings,
     remarks,
+    slow_python,
 )
 from chandlery.node.app.status_types import (
     Status,
@@ -165,7 +166,8 @@ def run_doctor(arguments: argparse.Namespace) -> int:
         faults, notes = _examine(folder)
     else:
         status = network_status(status_of(arguments.url), arguments.url)
-        faults, notes = diagnose(status), remarks(status)
+        faults = diagnose(status)
+        notes = [*remarks(status), *slow_python({"this node": status})]
     if arguments.json:
         document = {"healthy": not faults, "findings": faults, "remarks": notes}
         print_json(document)
@@ -201,6 +203,7 @@ def _examine(directory: Path) -> tuple[list[str], list[str]]:
     for place, status in found:
         faults += [f"{place.name}: {f.sentence}" for f in own_findings(status)]
         notes += [f"{place.name}: {sentence}" for sentence in remarks(status)]
+    notes += slow_python({place.name: status for place, status in found})
     look = _running_nodes_advice(directory)
     notes += _injected_faults(directory)
     return [fault.replace(LOOK, look) for fault in faults], notes

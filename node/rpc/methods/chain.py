@@ -326,8 +326,9 @@ class ChainMethods:
         Numbers are JSON numbers. A dev chain returns only some of these fields, and
         adds `dev`.
 
-        - `node`, `role`, `version`, `executor`, `compiled`: the node's address, its
-          role (`validator`, `follower` or `removed`) and its software.
+        - `node`, `role`, `version`, `executor`, `compiled`, `python_optimized`: the
+          node's address, its role (`validator`, `follower` or `removed`) and its
+          software.
         - `chain_id`, `genesis_hash`: the chain.
         - `ready`: whether the node has the latest block and the next one is not
           overdue.

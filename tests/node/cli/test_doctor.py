@@ -116,6 +116,19 @@ def test_a_healthy_follower_is_no_error(
     assert mentions(remark, "node1", "follows")
 
 
+@pytest.mark.parametrize("is_optimized", [True, False])
+@pytest.mark.parametrize("by_url", [True, False])
+def test_an_unoptimized_python_is_a_remark_and_not_a_fault(
+    places, node, capsys, monkeypatch, is_optimized, by_url
+):
+    monkeypatch.setenv("CHANDLERY_RPC_TOKEN", TOKEN)
+    node.status = {**well(), "python_optimized": is_optimized}
+    url = f"http://127.0.0.1:{node.server_port}"
+    assert main(["doctor", url if by_url else str(places[0].directory), "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)["remarks"]
+    assert ["unoptimized" in each for each in found] == ([] if is_optimized else [True])
+
+
 def test_an_address_does_as_well(
     node: Answering,
     capsys: pytest.CaptureFixture[str],

@@ -1,0 +1,100 @@
+"""Prints the Python with which `make` creates `.venv`, unless PYTHON is given.
+
+    python3 -I tools/choose_python.py
+
+The choice is `python3`, unless that is unoptimized or unsupported and PATH holds an
+optimized build that can install and compile everything. This script runs before
+anything is installed, so it uses only the standard library and also runs on Python 3.7.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import runpy
+import shlex
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+DEFAULT = "python3"
+VERSIONS = ("3.11", "3.12", "3.13")
+"""The versions on which every dependency works. The Vyper compiler lacks 3.14."""
+OWN_VERSION = sysconfig.get_python_version()
+MODULES = ("venv", "ensurepip", "ssl", "sqlite3", "ctypes", "zlib")
+"""Parts of the standard library that chandlery needs and that a build may lack."""
+PROBE_TIMEOUT_S = 30
+DETECTOR = Path(__file__).resolve().parents[1] / "chandlery_common" / "interpreter.py"
+
+
+def is_optimized() -> bool:
+    """Return whether the running interpreter is an optimized build."""
+    return bool(runpy.run_path(str(DETECTOR))["is_optimized"]())
+
+
+def is_usable() -> bool:
+    """Return whether the running interpreter can install and compile everything."""
+    try:
+        for name in MODULES:
+            importlib.import_module(name)
+    except ImportError:
+        return False
+    return (
+        sys.implementation.name == "cpython"
+        and not sysconfig.get_config_var("Py_GIL_DISABLED")
+        and Path(sysconfig.get_path("include"), "Python.h").is_file()
+    )
+
+
+def candidates(path: str) -> list[Path]:
+    """Return the distinct Python programs in the directories of the search path."""
+    names = (DEFAULT, *(f"python{version}" for version in VERSIONS))
+    found: dict[str, Path] = {}
+    for folder in filter(os.path.isabs, path.split(os.pathsep)):
+        for program in (Path(folder, name) for name in names):
+            if os.access(program, os.X_OK):
+                found.setdefault(os.path.realpath(program), program)
+    return list(found.values())
+
+
+def probe(program: Path) -> str:
+    """Return the version of an optimized, usable Python, and "" for any other program,
+    such as a pyenv shim of a version that is not active.
+    """
+    command = [str(program), "-I", __file__, "--probe"]
+    try:
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            timeout=PROBE_TIMEOUT_S,
+            check=True,
+        )
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return done.stdout.decode(errors="replace").strip()
+
+
+def best_on(path: str, preferred_version: str) -> str:
+    """Return the first optimized, usable Python on a search path, or DEFAULT if there
+    is none. One of the preferred version comes before all others.
+    """
+    versions = {program: probe(program) for program in candidates(path)}
+    usable = [program for program in versions if versions[program] in VERSIONS]
+    usable.sort(key=lambda program: versions[program] != preferred_version)
+    return str(usable[0]) if usable else DEFAULT
+
+
+def main() -> None:
+    """Print the choice as a shell word, or with `--probe` the answer to `probe`."""
+    if sys.argv[1:] == ["--probe"]:
+        print(OWN_VERSION if is_optimized() and is_usable() else "")
+    elif sys.version_info >= (3, 11) and is_optimized():
+        print(DEFAULT)
+    else:
+        print(shlex.quote(best_on(os.environ.get("PATH", ""), OWN_VERSION)))
+
+
+if __name__ == "__main__":
+    main()
