@@ -15,7 +15,8 @@ class Timeout(asyncio.Timeout):  # type: ignore[misc]
 
     async def __aenter__(self) -> Self:
         self._cancelled_before = _cancellations()
-        return await super().__aenter__()
+        await super().__aenter__()
+        return self
 
     async def __aexit__(
         self,
