@@ -65,11 +65,13 @@ from chandlery.bench.results.folder import (
     PROBE,
     TRIAL,
     RunFolder,
+    plain,
     read_json,
     write_json,
 )
 from chandlery.bench.results.history import read_trial
 from chandlery.bench.results.machine import package_versions
+from chandlery.bench.results.records import parse_timeouts
 from chandlery.bench.running.preload import give_past
 from chandlery.bench.running.trial import TrialPlan, check_workload, run_trial
 from chandlery.bench.targets.launch import Running
@@ -660,12 +662,14 @@ class Campaign:
                 await give_past(running, scenario, self._terminal)
             state.last_trial += 1
             folder = self._folder.trial(cell.target, state.last_trial)
+            detection = running.descriptor.software.get(DETECTION)
             facts = {
                 "load_name": cell.load.name,
                 "repetition": cell.repetition,
                 "sessions_per_s": rate,
                 "with_fault": cell.with_fault,
-                "detection": running.descriptor.software.get(DETECTION),
+                "detection": detection,
+                "timeouts": plain(parse_timeouts(detection or "")),
             }
             plan = replace(
                 self._plan(scenario, cell.seed, running, folder), facts=facts
