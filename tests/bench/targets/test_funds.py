@@ -13,6 +13,7 @@ import pytest
 
 from chandlery.bench.targets.funds_record import records_folder
 from chandlery.bench.targets.launch import console_command
+from chandlery.bench.targets.remote import development_accounts
 from chandlery.common.jsonrpc import call
 from chandlery.common.ports import free_ports
 from chandlery.common.timing import wait_until
@@ -31,13 +32,31 @@ phases = {{ warmup_s = 0, baseline_s = {seconds} }}
 arrivals = {{ sessions_per_s = {rate} }}
 retry = {{ attempts_max = 3, attempt_timeout_ms = 20000 }}
 objective = {{ success_share = 0.5, order_latency_ms = 60000, order_quantile = 0.5 }}
-session = [{{ name = "buyer", weight = 1, steps = ["place_order"] }}]
+{more}
 
 [validity]
 lag_p99_ms = 60000
 generator_cpu_share = 1
 reruns_max = 0
 """
+BUYERS = 'session = [{ name = "buyer", weight = 1, steps = ["place_order"] }]'
+WORKLOAD = """
+from chandlery.workload import ChainWorkload, write
+
+class Pings(ChainWorkload):
+    async def setup(self, chain):
+        self.contract = await chain.deploy("Ping.json")
+
+    async def setup_user(self, user):
+        await user.transact(self.contract.ping())
+
+    @write
+    async def ping(self, user):
+        await user.transact(self.contract.ping())
+        {last_line}
+"""
+# The deployed code is a single STOP.
+PING = {"abi": [{"type": "function", "name": "ping"}], "bytecode": "0x60016000f3"}
 
 
 @pytest.fixture(autouse=True)
@@ -56,12 +75,12 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @contextmanager
 def benchmark(
-    folder: Path, url: str, *more: object, **load: float
+    folder: Path, url: str, *more: object, **load: object
 ) -> Iterator["subprocess.Popen[str]"]:
     """Run a benchmark of the chain, with its output in `folder`/output."""
-    settings = {"customers": 6, "seconds": 2, "rate": 5, **load}
+    settings = {"customers": 6, "seconds": 2, "rate": 5, "more": BUYERS, **load}
     (folder / "own.toml").write_text(SCENARIO.format(**settings))
-    words = ("bench", "run", "own.toml", "--target", f"own:chain={url}", *more)
+    words = ("compare", "--scenario=own.toml", "--target", f"own:chain={url}", *more)
     argv = [*console_command(), *map(str, words)]
     with (
         (folder / "output").open("w") as log,
@@ -123,6 +142,11 @@ def printed(folder: Path, what: str) -> float:
     return sum(float(amount.replace(",", "")) for amount in found)
 
 
+def files_with(folder: Path, secret: str) -> list[Path]:
+    files = [folder / "output", *filter(Path.is_file, (folder / "runs").rglob("*"))]
+    return [path for path in files if secret.encode() in path.read_bytes()]
+
+
 def test_a_trial_returns_all_but_the_fees_and_prints_them(
     url: str, tmp_path: Path
 ) -> None:
@@ -170,15 +194,44 @@ def test_the_next_run_returns_the_funds_of_a_killed_run(
     [record] = records_folder().glob("*.json")
     salt = json.loads(record.read_text())["salt"]
     assert ledger.spent() > ETHER // 2
-    files = [path for path in (tmp_path / "runs").rglob("*") if path.is_file()]
-    assert not [
-        f for f in (*files, tmp_path / "output") if salt.encode() in f.read_bytes()
-    ]
+    assert not files_with(tmp_path, salt)
     # This run is refused, but it returns the funds first.
     with benchmark(tmp_path, url, rate=100, seconds=60) as run:
         assert run.wait() != 0
     assert ledger.is_all_returned()
     assert not list(records_folder().iterdir())
+
+
+@pytest.mark.parametrize(
+    ("last_line", "works"),
+    [("1 / 0", False), pytest.param("pass", True, marks=pytest.mark.long)],
+)
+def test_a_workload_with_one_account_returns_the_funds_even_if_it_fails(
+    url: str, tmp_path: Path, last_line: str, works: bool
+) -> None:
+    (tmp_path / "pings.py").write_text(WORKLOAD.format(last_line=last_line))
+    (tmp_path / "Ping.json").write_text(json.dumps(PING))
+    key = development_accounts()[-1]["private_key"]
+    (tmp_path / "key.json").write_text(json.dumps([key]))
+    ledger, words = Ledger(url), ("--workload=pings.py", "--accounts=key.json")
+    with benchmark(tmp_path, url, *words, more="") as run:
+        assert (run.wait() == 0) == works
+    assert printed(tmp_path, "returned") > 0
+    assert ledger.is_all_returned()
+    assert not files_with(tmp_path, key[2:])
+
+
+@pytest.mark.long
+def test_every_probe_of_a_sweep_with_two_generators_returns_the_funds(
+    url: str, tmp_path: Path
+) -> None:
+    knee = "start_sessions_per_s = 4, probes_max = 2, orders = 20, after_trial = true"
+    more = f"{BUYERS}\nknee = {{ {knee}, warmup_s = 0, measured_s = 2 }}"
+    ledger = Ledger(url)
+    with benchmark(tmp_path, url, "--generators=2", more=more) as run:
+        assert run.wait() == 0
+    assert (tmp_path / "output").read_text().count("ether spent") == 3
+    assert ledger.is_all_returned()
 
 
 @pytest.mark.long

@@ -87,8 +87,12 @@ def serving(argv: list[Any], port: int, folder: Path, login: str = "") -> Iterat
 
 
 @contextmanager
-def provider(url: str, batch_calls: int, calls_per_s: int) -> Iterator[str]:
-    """Put a hosted provider's batch, rate and log range limits in front of a node."""
+def provider(
+    url: str, batch_calls: int, calls_per_s: int, receipts_s: float = 0
+) -> Iterator[str]:
+    """Put a hosted provider's batch, rate and log range limits in front of a node. A
+    block's receipts take `receipts_s` seconds.
+    """
     admitted, lock = deque[float](), threading.Lock()
 
     def reply(body: bytes) -> tuple[int, bytes]:
@@ -102,6 +106,8 @@ def provider(url: str, batch_calls: int, calls_per_s: int) -> Iterator[str]:
             if len(admitted) + len(calls) > calls_per_s:
                 return 429, b"<html>slow down</html>"
             admitted.extend([time.monotonic()] * len(calls))
+        if calls[0]["method"] == "eth_getBlockReceipts":
+            time.sleep(receipts_s)
         query = calls[0]["params"][0] if calls[0]["method"] == "eth_getLogs" else None
         if query and int(query["toBlock"], 16) - int(query["fromBlock"], 16) > 4:
             return 200, b'{"id":0,"error":{"code":-32005,"message":"limit exceeded"}}'
@@ -201,6 +207,23 @@ def test_a_chain_behind_a_provider_is_measured(tmp_path: Path, declared: str) ->
     hits = {hit["limit"]: hit["message"] for hit in found["limits_hit"]}
     assert hits.keys() == {"rate", "batch"}
     assert ("declared" in hits["rate"]) == bool(declared)
+
+
+@pytest.mark.long
+def test_an_observer_that_falls_behind_makes_the_trial_invalid(tmp_path: Path) -> None:
+    [port] = free_ports(1)
+    argv = [*console_command(), "dev", "--port", port, "--block-time", 1]
+    (tmp_path / "own.toml").write_text(
+        SCENARIO.replace("ncy_ms = 60000", "ncy_ms = 2000")
+    )
+    words = ("--scenario", tmp_path / "own.toml", "--out", tmp_path / "runs")
+    with serving(argv, port, tmp_path) as node, provider(node, 99, 999, 1.3) as url:
+        done = chandlery("compare", *words, "--target", f"chain={url}")
+    print(done.stderr, done.stdout)
+    figures = json.loads((tmp_path / "runs/latest/figures.json").read_text())
+    [trial] = figures["targets"][0]["trials"]
+    assert (done.returncode, trial["valid"]) == (5, False)
+    assert "observer fell behind" in done.stderr
 
 
 def assert_sold(found: dict[str, Any], client: str) -> None:
