@@ -4,6 +4,7 @@ import json
 import random
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 from typing import Any, overload
@@ -115,3 +116,45 @@ async def funded_accounts_file(
         if not any(await balances_of(nodes, addresses)):
             raise TargetError(f"the accounts have no money there. {HOW_TO_AFFORD}")
     return path
+
+
+DUMPED = 0x300
+
+
+@dataclass(frozen=True, slots=True)
+class CountedSegments:
+    """A TCP connection with the data segments that it has sent and received."""
+
+    key: bytes
+    target: tuple[str, int]
+    inode: int
+    sent: int
+    got: int
+
+
+@dataclass(frozen=True, slots=True)
+class CountedBytes:
+    """A TCP connection with the bytes that it has sent."""
+
+    cookie: int
+    inode: int
+    sent_bytes: int
+
+
+def ask_kernel(keys: Sequence[bytes], flags: int = 0) -> Iterator[CountedSegments]:
+    """Yield the TCP connections with the socket ids `keys`, or all with `DUMPED`."""
+    from chandlery.common.tcp_counters import read_connections
+
+    for c in read_connections(None if flags else keys):
+        yield CountedSegments(
+            c.socket_id, c.destination, c.inode, c.segments_out, c.segments_in
+        )
+
+
+def remote_connections() -> Iterator[CountedBytes]:
+    """Yield the TCP connections whose two ends differ in address."""
+    from chandlery.common.tcp_counters import read_connections
+
+    for c in read_connections():
+        if c.source_host != c.destination[0]:
+            yield CountedBytes(c.cookie, c.inode, c.bytes_acked)

@@ -30,7 +30,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -40,32 +40,28 @@ from chandlery.central_baseline.config import Layout
 from chandlery.central_baseline.dsn import Dsn, ShopNames
 from chandlery.central_baseline.errors import CentralError
 from chandlery.central_baseline.servers.binaries import POSTGRES, find_beside
+from chandlery.common.http_connection import Connection, ConnectionLost
 from chandlery.common.processes.control import ask
 
 ANSWER_TIMEOUT_S = 30.0
-MAX_ANSWER = 64 * 1024
-_LENGTH = re.compile(rb"\r\ncontent-length: *(\d+)\r\n", re.IGNORECASE)
 
 
-class HttpClient(asyncio.Protocol):
-    """A minimal HTTP client that sends one request at a time over one connection.
+class HttpClient:
+    """Sends prepared requests one at a time over one connection, without TLS.
 
-    A general-purpose client would use as much CPU time as the server under test. This
-    one writes prepared bytes and reads a status and a body of known length. It does not
-    support chunked bodies or TLS.
+    A general-purpose client would use as much CPU time as the server under test.
     """
 
-    def __init__(self) -> None:
-        self._transport: asyncio.Transport | None = None
-        self._buffer = b""
-        self._answer: asyncio.Future[tuple[int, bytes]] | None = None
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._has_timed_out = False
 
     @classmethod
     async def connect(cls, host: str, port: int) -> "HttpClient":
         """Return a connected client. Raises OSError if the connection fails."""
         loop = asyncio.get_running_loop()
-        _, protocol = await loop.create_connection(cls, host, port)
-        return protocol
+        _, connection = await loop.create_connection(Connection, host, port)
+        return cls(connection)
 
     async def post(self, head: bytes, body: bytes) -> tuple[int, bytes]:
         """Send a POST request and return the response's status and body.
@@ -73,54 +69,38 @@ class HttpClient(asyncio.Protocol):
         `head` holds the request line and all headers except Content-Length. Raises
         CentralError if the connection closes or the request times out.
         """
-        return await self._ask(
+        return await self._exchange(
             b"%sContent-Length: %d\r\n\r\n%s" % (head, len(body), body)
         )
 
     async def get(self, head: bytes) -> tuple[int, bytes]:
         """Send a GET request and return the response's status and body."""
-        return await self._ask(head + b"\r\n")
+        return await self._exchange(head + b"\r\n")
 
-    async def _ask(self, request: bytes) -> tuple[int, bytes]:
-        assert self._transport is not None, "call connect() first"
-        loop = asyncio.get_running_loop()
-        self._answer = loop.create_future()
-        timer = loop.call_later(ANSWER_TIMEOUT_S, self._fail, "the request timed out")
-        self._transport.write(request)
+    async def _exchange(self, request: bytes) -> tuple[int, bytes]:
+        connection, loop = self._connection, asyncio.get_running_loop()
+        if connection.is_closed:
+            raise CentralError("the shop closed the connection")
+        # A timer that closes the connection costs less than `asyncio.timeout`.
+        timer = loop.call_later(ANSWER_TIMEOUT_S, self._on_timeout)
         try:
-            return await self._answer
+            status, _, body = await connection.exchange(request)
+        except ConnectionLost as error:
+            reason = "the request timed out" if self._has_timed_out else error
+            raise CentralError(f"no response from the shop: {reason}") from None
         finally:
             timer.cancel()
+        if body is None:
+            raise CentralError("the shop's response is too large")
+        return status, body
+
+    def _on_timeout(self) -> None:
+        self._has_timed_out = True
+        self.close()
 
     def close(self) -> None:
-        if self._transport is not None:
-            self._transport.close()
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # The cast is needed because uvloop's transports do not subclass asyncio's.
-        self._transport = cast("asyncio.Transport", transport)
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self._fail(f"the shop closed the connection: {error}")
-
-    def data_received(self, data: bytes) -> None:
-        self._buffer += data
-        head, end, rest = self._buffer.partition(b"\r\n\r\n")
-        if not end:
-            return
-        length = _LENGTH.search(head + b"\r\n")
-        if length is None or int(length[1]) > MAX_ANSWER:
-            self._fail(
-                f"the response has no known length, or is too large: {head[:200]!r}"
-            )
-        elif len(rest) >= int(length[1]):
-            self._buffer = b""
-            if self._answer is not None and not self._answer.done():
-                self._answer.set_result((int(head[9:12]), rest))
-
-    def _fail(self, why: str) -> None:
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(CentralError(why))
+        """Close the connection."""
+        self._connection.close()
 
 
 def head_of(path: str, host: str, token: str, method: str = "POST") -> bytes:

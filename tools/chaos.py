@@ -27,11 +27,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import aiohttp
-
+from chandlery.bench.clients.nodes import Nodes, connected
 from chandlery.bench.faults.injector import Relays
 from chandlery.bench.targets.launch import relay_mesh
-from tools.cluster import Cluster, chandlery
+from tools.client import result_or_none
+from tools.cluster import Cluster, chandlery, init_arguments
 
 RECOVERY_S = 5.0
 KEPT_RATE = 0.6
@@ -51,7 +51,7 @@ class Chaos:
 
     cluster: Cluster
     relays: Relays
-    http: aiohttp.ClientSession
+    nodes: Nodes
     acknowledged: dict[str, float] = field(default_factory=dict)
     """Maps each transaction hash to the time at which a client received its receipt."""
     rates: list[tuple[float, float]] = field(default_factory=list)
@@ -63,15 +63,7 @@ class Chaos:
         """Call a JSON-RPC method on node `at`, and return its result, or None for an
         error response. Raises OSError or TimeoutError.
         """
-        body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": list(params)}
-        timeout = aiohttp.ClientTimeout(total=ANSWER_S)
-        url = self.cluster.urls[at]
-        try:
-            async with self.http.post(url, json=body, timeout=timeout) as answer:
-                found: dict[str, Any] = await answer.json()
-                return found.get("result")
-        except aiohttp.ClientError as error:
-            raise OSError(str(error)) from error
+        return await result_or_none(self.nodes, at, method, *params, timeout_s=ANSWER_S)
 
     async def shop(self, client: int) -> None:
         """Send transfers from one account in an endless loop. Each transfer is retried
@@ -227,15 +219,13 @@ class Chaos:
 
 async def run(directory: Path, minutes: float) -> Chaos:
     """Run at least one cycle, repeat for `minutes`, and then run the final checks."""
-    words = ("--rpc-port", "0", "--p2p-port", "0", "--chain-id", str(CHAIN_ID))
-    init = ("init", str(directory), "--validators", "4", *words)
-    await asyncio.to_thread(chandlery, *init)
+    await asyncio.to_thread(chandlery, "init", *init_arguments(directory, 4, CHAIN_ID))
     relays = await relay_mesh(directory)
     cluster = await asyncio.to_thread(Cluster, directory, 4, CHAIN_ID)
     ends_s = time.monotonic() + minutes * 60
     try:
-        async with aiohttp.ClientSession() as http:
-            chaos = Chaos(cluster, relays, http)
+        async with connected(cluster.urls) as nodes:
+            chaos = Chaos(cluster, relays, nodes)
             clients = min(CLIENTS, len(cluster.accounts))
             loads = [asyncio.create_task(chaos.shop(i)) for i in range(clients)]
             number = 0

@@ -1,9 +1,13 @@
-"""A local network of node processes, controlled through JSON-RPC and the CLI."""
+"""Starts and stops the node processes of the developer tools and the network tests.
+
+A `Cluster` is a local network. `launch` and `stop` also work for a node on its own.
+"""
 
 import json
+import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,31 +16,92 @@ from eth_account import Account
 from eth_account.signers.local import LocalAccount
 from web3 import Web3
 
+from chandlery.common import jsonrpc
 from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 from chandlery.common.timing import wait_until
+from chandlery.node.networks.layout import NodePlace, read_network
 
 DEADLINE_S = 60.0
+START_TIMEOUT_S = 120.0
+CHANDLERY = (sys.executable, "-m", "chandlery")
 
 MAX_FEE_WEI = 10**12
 TIP_WEI = 10**9
 
+Process = subprocess.Popen[bytes]
+Start = Callable[[NodePlace], Process]
+"""A function that starts the process of one node."""
+
+call = partial(jsonrpc.call, timeout_s=DEADLINE_S)
+"""The tools' blocking JSON-RPC call, which allows for a busy machine."""
+
 
 def chandlery(*words: str, check: bool = True) -> "subprocess.CompletedProcess[str]":
     """Run a `chandlery` command and capture its output."""
-    command = [sys.executable, "-m", "chandlery", *words]
+    command = [*CHANDLERY, *words]
     return subprocess.run(command, capture_output=True, text=True, check=check)
 
 
-class Cluster:
-    """A running local network in a directory."""
+def init_arguments(directory: Path, validators: int, chain_id: int) -> list[str]:
+    """Return the arguments of `init` or `network up` for a network on free ports."""
+    return [
+        *(str(directory), "--validators", str(validators)),
+        *("--rpc-port", "0", "--p2p-port", "0", "--chain-id", str(chain_id)),
+    ]
 
-    def __init__(self, directory: Path, validators: int = 4, chain_id: int = 7101):
+
+def launch(
+    directory: Path,
+    command: Sequence[object],
+    variables: Mapping[str, str] | None = None,
+) -> Process:
+    """Start the node of `directory` with `command` and additional environment
+    variables. Its output goes to a file next to the directory, with the suffix `.out`.
+    """
+    environment = {**os.environ, **(variables or {})}
+    with directory.with_suffix(".out").open("w") as output:
+        return subprocess.Popen(
+            [*map(str, command)], env=environment, stdout=output, stderr=output
+        )
+
+
+def stop(processes: Sequence[Process]) -> None:
+    """Stop the processes. If one does not exit, kill it and raise TimeoutExpired."""
+    for process in processes:
+        process.terminate()
+    try:
+        for process in processes:
+            process.wait(DEADLINE_S)
+    finally:
+        _kill(processes)
+
+
+def _kill(processes: Sequence[Process]) -> None:
+    for process in processes:
+        process.kill()
+        process.wait()
+
+
+class Cluster:
+    """A running local network in a directory.
+
+    By default, `chandlery network up` creates the network if necessary and supervises
+    it. With `start`, the network must exist, and its nodes become the `children` of
+    this process. The methods for faults need the supervisor.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        validators: int = 4,
+        chain_id: int = 7101,
+        start: Start | None = None,
+    ) -> None:
         self.directory = directory
         self.chain_id = chain_id
-        chandlery(
-            *("network", "up", str(directory), "--validators", str(validators)),
-            *("--rpc-port", "0", "--p2p-port", "0", "--chain-id", str(chain_id)),
-        )
+        self.children: list[Process] = []
+        if start is None:
+            chandlery("network", "up", *init_arguments(directory, validators, chain_id))
         descriptor = json.loads((directory / "descriptor.json").read_text())
         self.urls = [endpoint["url"] for endpoint in descriptor["endpoints"]]
         self.names = [endpoint["component"] for endpoint in descriptor["endpoints"]]
@@ -45,23 +110,43 @@ class Cluster:
             Account.from_key(row["private_key"]) for row in rows
         ]
         self.nodes = [Web3(Web3.HTTPProvider(url)) for url in self.urls]
+        if start is not None:
+            self._start_children(start)
+
+    def _start_children(self, start: Start) -> None:
+        try:
+            for place in read_network(self.directory):
+                self.children.append(start(place))
+            wait_until(self._is_up, "every node answers", START_TIMEOUT_S)
+        except BaseException:
+            _kill(self.children)  # A hung node may ignore SIGTERM.
+            raise
+
+    def _is_up(self) -> bool:
+        try:
+            return all(call(url, "net_listening") for url in self.urls)
+        except OSError:
+            return False
 
     def down(self) -> None:
         """Stop all nodes."""
-        chandlery("network", "down", str(self.directory))
+        if self.children:
+            stop(self.children)
+        else:
+            chandlery("network", "down", str(self.directory))
 
     def fault(self, op: str, name: str) -> None:
         """Kill, pause, resume or restart a node, as `chandlery fault` does."""
-        for_good = {"restart_after_s": -1} if op == "kill" else {}
+        no_restart = {"restart_after_s": -1} if op == "kill" else {}
         socket = self.directory / CONTROL_SOCKET
-        call_control(socket, op, component=name, **for_good)
+        call_control(socket, op, component=name, **no_restart)
 
     def processes(self) -> dict[str, int]:
         """Return the pid of each running node, keyed by name."""
         rows = call_control(self.directory / CONTROL_SOCKET, "list")["components"]
         return {row["name"]: row["pid"] for row in rows if row["pid"] is not None}
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Resume or restart all stopped nodes, and wait until every node responds."""
         rows = call_control(self.directory / CONTROL_SOCKET, "list")["components"]
         for row in rows:
@@ -79,12 +164,11 @@ class Cluster:
 
     def status(self, at: int) -> dict[str, Any]:
         """Return a node's `qbft_status`, which `chandlery status URL --json` prints."""
-        return dict(self.ask(at, "qbft_status"))
+        return dict(self.call(at, "qbft_status"))
 
-    def ask(self, at: int, method: str, *params: Any) -> Any:
+    def call(self, at: int, method: str, *params: Any) -> Any:
         """Call a JSON-RPC method on node `at` and return its result."""
-        answer = self.nodes[at].provider.make_request(method, list(params))  # type: ignore[arg-type]
-        return answer["result"]
+        return call(self.urls[at], method, *params)
 
     def wait_for_height(self, height: int, nodes: Sequence[int] | None = None) -> None:
         """Wait until the given nodes (by default all) have reached `height`."""

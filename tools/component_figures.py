@@ -10,7 +10,6 @@ describes the method. The figures are printed, and `--to` also saves them as JSO
 import argparse
 import asyncio
 import signal
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
@@ -19,6 +18,7 @@ from pathlib import Path
 from chandlery.bench.results.document import number
 from chandlery.bench.results.folder import write_json
 from tools import devchain_figures, engine_figures, history_figures
+from tools.cluster import chandlery
 
 BLOCK_ORDERS = 100
 EXECUTOR_RUNS = (
@@ -100,8 +100,7 @@ def history() -> Iterator[Figure]:
         with tool.running(directory) as node:
             node.wait_until_indexed(height)
             replay_s = tool.join_cost(node, height)
-            command = [*tool.PROGRAM, "snapshot", str(directory), str(file)]
-            subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+            chandlery("snapshot", str(directory), str(file))
             snapshot_s = tool.join_cost(node, height, "--snapshot", file)
     yield ratio(
         f"CPU time to join at {LONG_CHAIN_ORDERS:,} orders, from a snapshot relative "

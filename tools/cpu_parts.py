@@ -43,7 +43,8 @@ from urllib.request import Request, urlopen
 
 from chandlery.bench.clients.nodes import Nodes
 from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
-from chandlery.bench.commands.sustained import price_at, sign_order, threads_of
+from chandlery.bench.commands.sustained.resources import threads_of
+from chandlery.bench.commands.sustained.sending import price_at, sign_order
 from chandlery.common.timing import wait_until
 from chandlery.node.chain.genesis import NEW_NETWORK, ConsensusConfig
 from chandlery.node.chain.validators import ValidatorSet

@@ -29,6 +29,7 @@ from urllib.parse import urlsplit
 import orjson
 import psutil
 
+from chandlery.bench.analysis.statistics import rank_quantile_ms
 from chandlery.common.installed import PYTHON_MODULE
 from chandlery.node.devchain.node import DevNode, DevSettings
 from tools.engine_figures import (
@@ -309,7 +310,7 @@ async def resets(executor: str, count: int) -> Resets:
     ask = node.dispatcher.answer
     try:
         bodies = _first_orders(orders, count)
-        took: list[float] = []
+        took: list[int] = []
         process = psutil.Process()
         before = 0
         snapshot = await _result(ask, request("evm_snapshot"))
@@ -320,17 +321,16 @@ async def resets(executor: str, count: int) -> Resets:
                 before = process.memory_info().rss
             await _result(ask, request("anvil_setBalance", f"0x{turn:040x}", BALANCE))
             await _result(ask, bodies[turn])
-            began = time.perf_counter()
+            began_ns = time.perf_counter_ns()
             if not await _result(ask, request("evm_revert", snapshot)):
                 raise ClientError(f"snapshot {snapshot} is gone")
             snapshot = await _result(ask, request("evm_snapshot"))
-            took.append(time.perf_counter() - began)
+            took.append(time.perf_counter_ns() - began_ns)
         growth = process.memory_info().rss - before
     finally:
         await node.close()
-    took.sort()
-    p95 = took[min(len(took) - 1, len(took) * 95 // 100)]
-    return Resets(took[len(took) // 2] * 1e3, p95 * 1e3, growth)
+    p50_ms, p95_ms = (rank_quantile_ms(took, q) or 0.0 for q in (0.5, 0.95))
+    return Resets(p50_ms, p95_ms, growth)
 
 
 def prepare(client: Client, orders: Orders) -> None:

@@ -28,19 +28,20 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import median
-from typing import Any
 
-import aiohttp
 import psutil
 
+from chandlery.bench.analysis.statistics import rank_quantile_ms
+from chandlery.bench.clients.nodes import Nodes, connected
 from chandlery.bench.clients.wallets import Account, Fees
 from chandlery.bench.load.generator import set_slice
+from chandlery.bench.load.pacing import send_paced
 from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.storage.system import SYSTEM_FILES
 from chandlery.node.transport.rate_limits import BAN_MS
-from tools.cluster import MAX_FEE_WEI, TIP_WEI, Cluster, chandlery
+from tools.client import result_or_none
+from tools.cluster import MAX_FEE_WEI, TIP_WEI, Cluster, chandlery, init_arguments
 from tools.flooder import FLOODS, TRANSFER, Tally
 
 CHAIN_ID = 7103
@@ -62,7 +63,8 @@ LONGEST_S = 9.0
 SETTLING_S = 2.0
 LOWEST_PRIORITY = 19
 LONGEST_SLICE_NS = 100_000_000
-SLOWEST = 10_000.0
+LOST_NS = round(1e9 * ANSWER_S)
+"""The latency that is recorded for a transfer without a receipt."""
 
 
 @dataclass(frozen=True)
@@ -172,9 +174,9 @@ class Load:
     receipt.
     """
 
-    def __init__(self, cluster: Cluster, http: aiohttp.ClientSession) -> None:
+    def __init__(self, cluster: Cluster, client: Nodes) -> None:
         self.cluster = cluster
-        self.http = http
+        self.client = client
         self.accounts = [Account(bytes(known.key)) for known in cluster.accounts]
         """The sending accounts. They sign in native code, because signing with the
         `eth_account` library would use a third of a core.
@@ -201,49 +203,41 @@ class Load:
 
     async def stretch(self, seconds: float) -> Measured:
         """Send transfers for `seconds`, wait for all of them and return the results."""
-        sent: list[asyncio.Task[float]] = []
+        latencies_ns: list[int] = []
+
+        async def send(number: int, due_s: float) -> None:
+            is_final = await self._transfer(number)
+            latency_ns = round(1e9 * (time.monotonic() - due_s))
+            latencies_ns.append(latency_ns if is_final else LOST_NS)
+
         peaks: dict[str, float] = {}
         watch = asyncio.create_task(self._watch(peaks))
         ended, folder = threading.Event(), self.cluster.directory
         flush = asyncio.create_task(asyncio.to_thread(slowest_flush_ms, folder, ended))
         began_s, stolen_before_s = time.monotonic(), stolen_s()
         try:
-            for number in range(int(seconds * RATE_PER_S)):
-                due_s = began_s + number / RATE_PER_S
-                await asyncio.sleep(max(0.0, due_s - time.monotonic()))
-                sent.append(asyncio.create_task(self._transfer(number, due_s)))
-            took_ms = sorted(await asyncio.gather(*sent))
+            await send_paced(max(1, int(seconds * RATE_PER_S)), RATE_PER_S, send)
         finally:
             ended.set()
             watch.cancel()
         stolen = (stolen_s() - stolen_before_s) / (time.monotonic() - began_s)
         await asyncio.gather(watch, return_exceptions=True)
-        lost = sum(ms >= SLOWEST for ms in took_ms)
-        p99_ms = took_ms[len(took_ms) * 99 // 100]
-        return Measured(p99_ms, lost, peaks, await flush, stolen, median(took_ms))
+        lost = sum(ns >= LOST_NS for ns in latencies_ns)
+        p50_ms, p99_ms = (rank_quantile_ms(latencies_ns, q) or 0.0 for q in (0.5, 0.99))
+        return Measured(p99_ms, lost, peaks, await flush, stolen, p50_ms)
 
-    async def _transfer(self, number: int, due_s: float) -> float:
-        """Send a transfer, and return the milliseconds from its scheduled time `due_s`
-        until its receipt.
-        """
-        client = number % len(self.nonces)
-        url = self.cluster.urls[self.nodes[client % len(self.nodes)]]
-        account, nonce = self.accounts[client], self.nonces[client]
-        self.nonces[client] += 1
-        body = {
-            "jsonrpc": "2.0",
-            "id": 1,
-            "method": "eth_sendRawTransactionSync",
-            "params": [account.sign(FEES, nonce, TRANSFER).raw],
-        }
-        timeout = aiohttp.ClientTimeout(total=ANSWER_S)
-        try:
-            async with self.http.post(url, json=body, timeout=timeout) as answer:
-                found: dict[str, Any] = await answer.json()
-        except (aiohttp.ClientError, TimeoutError):
-            return SLOWEST
-        is_final = bool(found.get("result"))
-        return (time.monotonic() - due_s) * 1000 if is_final else SLOWEST
+    async def _transfer(self, number: int) -> bool:
+        """Send a transfer, and return whether its receipt arrived in time."""
+        sender = number % len(self.nonces)
+        node = self.nodes[sender % len(self.nodes)]
+        raw = self.accounts[sender].sign(FEES, self.nonces[sender], TRANSFER).raw
+        self.nonces[sender] += 1
+        with suppress(OSError):
+            receipt = await result_or_none(
+                self.client, node, "eth_sendRawTransactionSync", raw, timeout_s=ANSWER_S
+            )
+            return receipt is not None
+        return False
 
     async def _watch(self, peaks: dict[str, float]) -> None:
         while True:
@@ -311,16 +305,13 @@ async def measure(load: Load, kind: str, seconds: float) -> Row:
 
 async def run(directory: Path, seconds: float, kinds: list[str]) -> list[Row]:
     """Run the floods in sequence, and print each row as soon as it is measured."""
-    words = ("--rpc-port", "0", "--p2p-port", "0", "--chain-id", str(CHAIN_ID))
-    await asyncio.to_thread(
-        chandlery, "init", str(directory), "--validators", "4", *words
-    )
+    await asyncio.to_thread(chandlery, "init", *init_arguments(directory, 4, CHAIN_ID))
     _make_flooders(directory, kinds)
     cluster = await asyncio.to_thread(Cluster, directory, 4, CHAIN_ID)
     rows = []
     try:
-        async with aiohttp.ClientSession() as http:
-            load = Load(cluster, http)
+        async with connected(cluster.urls) as client:
+            load = Load(cluster, client)
             await load.stretch(3)
             # Exempt the existing objects from garbage collection. Otherwise 50 ms
             # collection pauses in this process would be measured as latency.

@@ -13,14 +13,12 @@ signed by a single validator.
 """
 
 import argparse
-import json
+import asyncio
 import shutil
 import sqlite3
-import subprocess
 import sys
 import tempfile
 import time
-import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
@@ -29,7 +27,8 @@ from typing import Any
 
 import psutil
 
-from chandlery.common.jsonrpc import NoAnswer, call
+from chandlery.bench.clients.nodes import RpcRefusal, connected
+from chandlery.common.jsonrpc import NoAnswer
 from chandlery.common.ports import free_ports
 from chandlery.node.chain.genesis import (
     ConsensusConfig,
@@ -40,12 +39,11 @@ from chandlery.node.config import load_config
 from chandlery.node.networks.founding import create_node, own_line, settle
 from chandlery.node.storage.keystore import load_node_key
 from tools.chain_writer import ChainWriter
+from tools.cluster import CHANDLERY, Process, call, chandlery, launch, stop
 from tools.engine_figures import CHAIN_ID, ORDERS, Orders
 
-PROGRAM = (sys.executable, "-m", "chandlery")
 BLOCK_ORDERS = 100
 QUERIES = 400
-BATCH_CALLS = 50
 LIVE_ORDERS = 10_000
 DEADLINE_S = 1_200.0
 STEPS = ("write", "reads", "replay", "snapshots", "index")
@@ -87,21 +85,22 @@ def write_chain(directory: Path, count: int) -> None:
 class Running:
     """A running node process, with access to its JSON-RPC URL and its CPU time."""
 
-    def __init__(self, directory: Path, process: psutil.Popen) -> None:
+    def __init__(self, directory: Path, process: Process) -> None:
         self.directory, self.process = directory, process
+        self._usage = psutil.Process(process.pid)
 
     @property
     def url(self) -> str:
         return f"http://127.0.0.1:{load_config(self.directory).rpc.port}"
 
     def cpu_s(self) -> float:
-        return float(sum(self.process.cpu_times()[:2]))
+        return float(sum(self._usage.cpu_times()[:2]))
 
     def index_cpu_s(self) -> float:
         """Return the CPU seconds used by the node's thread that writes the log
         index.
         """
-        for thread in self.process.threads():
+        for thread in self._usage.threads():
             name = Path(f"/proc/{self.process.pid}/task/{thread.id}/comm").read_text()
             if name.strip() == "maintenance":
                 return float(thread.user_time + thread.system_time)
@@ -133,15 +132,11 @@ def running(directory: Path, *words: object) -> Iterator[Running]:
     """Run a node for the duration of the `with` block. `words` are the arguments for
     `chandlery`, by default `start DIRECTORY`.
     """
-    command = [*PROGRAM, *map(str, words or ("start", directory))]
-    with (
-        directory.with_suffix(".out").open("w") as out,
-        psutil.Popen(command, stdout=out, stderr=out) as process,
-    ):
-        try:
-            yield Running(directory, process)
-        finally:
-            process.terminate()
+    process = launch(directory, [*CHANDLERY, *(words or ("start", directory))])
+    try:
+        yield Running(directory, process)
+    finally:
+        stop([process])
 
 
 def read_costs(node: Running, blocks: int) -> tuple[float, float]:
@@ -200,20 +195,19 @@ def index_share(node: Running, count: int) -> float:
     return (node.index_cpu_s() - index) / (node.cpu_s() - total)
 
 
-def _batch(url: str, method: str, calls: Sequence[object]) -> list[Any]:
+def _batch(url: str, method: str, calls: Sequence[Sequence[object]]) -> list[Any]:
     """Call a JSON-RPC method once with each list of parameters in `calls`, in batches.
     Return the results.
     """
-    results = []
-    for first in range(0, len(calls), BATCH_CALLS):
-        batch = [
-            {"jsonrpc": "2.0", "id": at, "method": method, "params": params}
-            for at, params in enumerate(calls[first : first + BATCH_CALLS])
-        ]
-        headers = {"Content-Type": "application/json"}
-        post = urllib.request.Request(url, json.dumps(batch).encode(), headers)
-        with urllib.request.urlopen(post) as response:
-            results += [answer["result"] for answer in json.load(response)]
+
+    async def send() -> list[Any]:
+        async with connected([url]) as nodes:
+            return await nodes.batch(0, [(method, tuple(params)) for params in calls])
+
+    results = asyncio.run(send())
+    for result in results:
+        if isinstance(result, RpcRefusal):
+            raise result
     return results
 
 
@@ -245,8 +239,7 @@ def _measure_long_chain(node: Running, count: int, steps: Sequence[str]) -> None
     kinds = {"all blocks": (), "257 blocks": ("--blocks", "257")}
     for name, flags in kinds.items() if "snapshots" in steps else ():
         file = node.directory.with_name("chain.snapshot")
-        command = [*PROGRAM, "snapshot", str(node.directory), str(file), *flags]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+        chandlery("snapshot", str(node.directory), str(file), *flags)
         cost, size = join_cost(node, height, "--snapshot", file), file.stat().st_size
         print(f"join from a snapshot with {name} ({size / 1e6:.0f} MB): {cost:.1f} s")
     if "index" in steps:

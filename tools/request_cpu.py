@@ -27,7 +27,7 @@ import httptools
 import orjson
 import uvloop
 
-from chandlery.bench.commands.sustained import threads_of
+from chandlery.bench.commands.sustained.resources import threads_of
 from chandlery.node.chain.genesis import ConsensusConfig
 from tools.cpu_parts import plain_node, running, with_chandlery
 

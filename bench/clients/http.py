@@ -10,33 +10,33 @@ import base64
 import re
 import ssl
 import time
-import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import cycle
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, Protocol
 from urllib.parse import unquote, urlsplit
 
 import aiohttp
-import httptools
 import orjson
 
 from chandlery.bench.clients.interface import Answer
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome
+from chandlery.common.http_connection import (
+    BODY_BYTES_MAX,
+    Connection,
+    ConnectionLost,
+    Response,
+)
 from chandlery.common.rpc_limits import retry_after_s
 from chandlery.common.showing import shown_text, shown_url
 
 CONNECTIONS_MAX = 512
 LIFO_AFTER_S = 0.5
-BODY_BYTES_MAX = 64 << 20
 # Maximum length of an error text. TLS errors are long and give their reason at the end.
 ERROR_TEXT_MAX = 240
-HEADER_BYTES_MAX = 64 << 10
-# The `wbits` value that makes zlib accept both gzip and zlib headers.
-GZIP_OR_ZLIB = 47
 KEPT_S = 30.0
 REPEATABLE = {"GET", "HEAD", "PUT", "DELETE", "OPTIONS"}
 NOT_IN_A_TARGET = re.compile(r"[^\x21-\x7e]")
@@ -83,15 +83,6 @@ class RequestFailed(BenchError):
         unknown = self.sent and is_write
         outcome = Outcome.UNKNOWN if unknown else Outcome.FAILED
         return Answer(outcome, retryable=True, error=str(self))
-
-
-class Response(NamedTuple):
-    """A complete, decompressed response. `raw` is None if it exceeded the size
-    limit."""
-
-    status: int
-    headers: dict[str, str]
-    raw: bytes | None
 
 
 class Transport(Protocol):
@@ -153,156 +144,6 @@ async def _whole_body(response: aiohttp.ClientResponse) -> bytes | None:
 
 def _is_packed(response: aiohttp.ClientResponse) -> bool:
     return "Content-Encoding" in response.headers
-
-
-class ConnectionLost(ConnectionError):
-    """A connection closed before the response was complete. `begun` is True if part of
-    the response had arrived.
-    """
-
-    def __init__(self, message: str, begun: bool) -> None:
-        super().__init__(message)
-        self.begun = begun
-
-
-class Connection(asyncio.Protocol):
-    """An HTTP connection to one server. `may_be_kept` says whether it can be reused.
-
-    A request either gets a complete response or fails with `ConnectionLost`. After an
-    error or a cancelled request, the connection is closed and never reused. There is
-    one request at a time, without pipelining. Source: RFC 9112.
-    """
-
-    def __init__(self) -> None:
-        self._parser = httptools.HttpResponseParser(self)
-        self._transport: asyncio.Transport | None = None
-        self._waiter: asyncio.Future[Response] | None = None
-        self._begun = False
-        self._ends_at_close = False
-        self._headers: dict[str, str] = {}
-        self._header_bytes = 0
-        self._pieces: list[bytes] = []
-        self._body_bytes = 0
-        self.may_be_kept = False
-        self.idle_since_s = 0.0
-
-    async def exchange(self, request: bytes) -> Response:
-        """Send one request and return its response, or raise ConnectionLost. Cancelling
-        the call closes the connection.
-        """
-        assert self._transport is not None, "a connection is made before it is used"
-        waiter: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
-        self._waiter = waiter
-        self._begun = self.may_be_kept = False
-        self._transport.write(request)
-        try:
-            return await waiter
-        # Never reuse the connection after a cancellation, even if the response has
-        # arrived.
-        except BaseException:
-            self.may_be_kept = False
-            raise
-        finally:
-            self._waiter = None
-            if not self.may_be_kept:
-                self.close()
-
-    def close(self) -> None:
-        """Close the connection."""
-        self.may_be_kept = False
-        if self._transport is not None:
-            self._transport.abort()
-
-    # Callbacks of the event loop
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # Use `cast` rather than `isinstance`, because uvloop's transports do not
-        # subclass asyncio's.
-        self._transport = cast("asyncio.Transport", transport)
-
-    def data_received(self, data: bytes) -> None:
-        if self._waiter is None:
-            self.close()  # The server sent data although no request is pending.
-            return
-        self.may_be_kept = False
-        self._begun = True
-        try:
-            self._parser.feed_data(data)
-        except httptools.HttpParserError as error:
-            self._fail(f"not HTTP: {error}")
-
-    def eof_received(self) -> bool:
-        return False  # False makes the event loop close the transport
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self.may_be_kept = False
-        self._transport = None
-        if self._begun and self._ends_at_close:
-            self._finish()  # a body without a length ends with the connection
-        else:
-            self._fail("the server closed the connection" if exc is None else str(exc))
-
-    # Callbacks of the parser
-
-    def on_message_begin(self) -> None:
-        self._headers, self._header_bytes, self._ends_at_close = {}, 0, False
-        self._pieces, self._body_bytes = [], 0
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        self._header_bytes += len(name) + len(value)
-        if self._header_bytes > HEADER_BYTES_MAX:
-            self._fail(f"more than {HEADER_BYTES_MAX} bytes of headers")
-            return
-        self._headers[_header_name(name)] = value.decode("latin-1")
-
-    def on_headers_complete(self) -> None:
-        headers = self._headers
-        framing = "content-length" in headers or "transfer-encoding" in headers
-        self._ends_at_close = not framing and self._parser.get_status_code() >= 200
-
-    def on_body(self, body: bytes) -> None:
-        self._body_bytes += len(body)
-        if self._body_bytes <= BODY_BYTES_MAX:
-            self._pieces.append(body)
-        else:
-            self._pieces.clear()
-
-    def on_message_complete(self) -> None:
-        # Ignore a 1xx response; the final response follows it.
-        if self._parser.get_status_code() >= 200:
-            self.may_be_kept = bool(self._parser.should_keep_alive())
-            self._finish()
-
-    def _finish(self) -> None:
-        waiter = self._waiter
-        if waiter is None or waiter.done():
-            return
-        try:
-            raw = self._body()
-        except zlib.error as error:
-            self._fail(f"not {self._headers.get('content-encoding')}: {error}")
-            return
-        waiter.set_result(Response(self._parser.get_status_code(), self._headers, raw))
-
-    def _body(self) -> bytes | None:
-        if self._body_bytes > BODY_BYTES_MAX:
-            return None
-        raw = b"".join(self._pieces)
-        if self._headers.get("content-encoding") not in ("gzip", "deflate") or not raw:
-            return raw
-        unpack: Any = zlib.decompressobj(GZIP_OR_ZLIB)
-        plain: bytes = unpack.decompress(raw, BODY_BYTES_MAX + 1)
-        return None if len(plain) > BODY_BYTES_MAX else plain
-
-    def _fail(self, message: str) -> None:
-        self.may_be_kept = False
-        if self._waiter is not None and not self._waiter.done():
-            self._waiter.set_exception(ConnectionLost(message, self._begun))
-
-
-@lru_cache(maxsize=64)
-def _header_name(name: bytes) -> str:
-    return name.decode("latin-1").lower()
 
 
 class NotConnected(ConnectionError):

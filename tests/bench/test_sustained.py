@@ -16,27 +16,30 @@ import pytest
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import RpcRefusal
 from chandlery.bench.clients.wallets import Account, Fees
-from chandlery.bench.commands import sustained as yardstick
-from chandlery.bench.commands.sustained import (
+from chandlery.bench.commands.sustained import resources, shop_address, steady
+from chandlery.bench.commands.sustained.overload import (
     Crowd,
     Customer,
-    Line,
+    CustomerSender,
     Load,
-    Plan,
-    Progress,
-    Reading,
-    Spent,
     Terms,
-    _attempt_all,
     compare,
-    measure,
-    profile_of,
-    request_of,
-    shop_address,
-    sign_order,
-    threads_of,
     verdict,
 )
+from chandlery.bench.commands.sustained.resources import (
+    Reading,
+    Spent,
+    profile_of,
+    threads_of,
+)
+from chandlery.bench.commands.sustained.sending import (
+    Plan,
+    Progress,
+    paced,
+    request_of,
+    sign_order,
+)
+from chandlery.bench.commands.sustained.steady import Line, measure
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.folder import read_json
 from chandlery.bench.targets.remote import make_launcher
@@ -73,7 +76,8 @@ def attempt(pool: Pool, orders: int = 40, seconds: float = 0.2) -> tuple[Load, C
     crowd.sign(terms, orders)
     plan = Plan(Path("unused"), SHOP, 100.0, seconds, 2)
     load = Load(plan.rate, Progress())
-    asyncio.run(_attempt_all(plan, pool, crowd, terms, load))  # type: ignore[arg-type]
+    sender = CustomerSender(pool, crowd, terms, load, plan.batch)  # type: ignore[arg-type]
+    asyncio.run(paced(plan, load.rate, pool, sender.send))  # type: ignore[arg-type]
     return load, crowd
 
 
@@ -246,17 +250,17 @@ def test_a_profile_is_per_order_and_leaves_out_who_was_started_anew():
 
 
 def test_it_is_positive() -> None:
-    assert yardstick.recovery_us() > 0
+    assert resources.recovery_us() > 0
 
 
 def test_what_it_times_are_recoveries(monkeypatch) -> None:
     found = []
-    recover = yardstick.recover
+    recover = resources.recover
     monkeypatch.setattr(
-        yardstick, "recover", lambda *signed: found.append(recover(*signed))
+        resources, "recover", lambda *signed: found.append(recover(*signed))
     )
-    yardstick.recovery_us()
-    assert len(found) == yardstick.RECOVERIES
+    resources.recovery_us()
+    assert len(found) == resources.RECOVERIES
     assert len(set(found)) == 1
 
 
@@ -309,7 +313,7 @@ async def test_what_can_never_be_taken_is_sent_once() -> None:
 
 
 async def test_a_node_that_never_has_room_is_given_up(monkeypatch) -> None:
-    monkeypatch.setattr(yardstick, "FINAL_TIMEOUT_S", 0)
+    monkeypatch.setattr(steady, "FINAL_TIMEOUT_S", 0)
     offered, progress = await through_a_line(Pool([FULL] * 100), at_once=1)
     assert offered == [0, 1, *range(8)]
     assert (progress.accepted, len(progress.refused)) == ([], 8)
@@ -329,8 +333,8 @@ async def figures(logs: Path) -> Figures:
         with pytest.raises(BenchError, match="no shop answers"):
             await measure(nobody)
         shop = str(read_json(running.folder / "shop.json")["address"])
-        steady = Plan(running.folder, shop, 20.0, 2.0, 5, profile=True)
-        found = await measure(steady)
+        plan = Plan(running.folder, shop, 20.0, 2.0, 5, profile=True)
+        found = await measure(plan)
         return found, await compare(Plan(running.folder, shop, 20.0, 2.0, 5), 2.0)
     finally:
         await launcher.stop()

@@ -16,7 +16,7 @@ from chandlery.bench.clients.interface import Answer, Operation
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal, all_reach
 from chandlery.bench.clients.state import agreeing, read_logs
 from chandlery.bench.clients.wallets import Account, Call, Fees, Wallets
-from chandlery.bench.commands.sustained import Progress, followed, settled
+from chandlery.bench.commands.sustained.sending import Progress, followed, settled
 from chandlery.bench.errors import BenchError
 from chandlery.bench.results.samples import Outcome
 from chandlery.bench.shop.chain import ChainAdapter

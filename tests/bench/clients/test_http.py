@@ -27,6 +27,7 @@ from chandlery.bench.clients import http
 from chandlery.bench.clients.http import HttpClient, RequestFailed
 from chandlery.bench.results.samples import Outcome
 from chandlery.bench.running.session import run_loop
+from chandlery.common import http_connection
 from tests.bench.clients_here import CLIENTS_HERE
 from tests.closed_port import CLOSED_PORT
 
@@ -211,7 +212,8 @@ async def test_a_response_that_ends_before_its_headers_do_fails(client, path) ->
 async def test_a_body_beyond_the_limit_is_not_kept(
     client: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http, "BODY_BYTES_MAX", 1000)
+    for module in (http, http_connection):
+        monkeypatch.setattr(module, "BODY_BYTES_MAX", 1000)
     async with meeting(client) as (http_client, _):
         reply = await http_client.request("GET", "/large")
         assert (reply.status, reply.body) == (200, None)

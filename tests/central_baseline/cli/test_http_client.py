@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
+from chandlery.central_baseline import benchmark
 from chandlery.central_baseline.benchmark import HttpClient, head_of
 from chandlery.central_baseline.errors import CentralError
 
@@ -19,7 +20,7 @@ async def answering(*pieces: bytes) -> AsyncIterator[tuple[HttpClient, list[byte
     ended = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(asyncio.IncompleteReadError):
+        with suppress(asyncio.IncompleteReadError, ConnectionResetError):
             while head := await reader.readuntil(b"\r\n\r\n"):
                 asked.append(head + await reader.readexactly(2))
                 if not pieces:
@@ -28,7 +29,8 @@ async def answering(*pieces: bytes) -> AsyncIterator[tuple[HttpClient, list[byte
                     writer.write(piece)
                     await writer.drain()
         writer.close()
-        await writer.wait_closed()
+        with suppress(ConnectionResetError):
+            await writer.wait_closed()
         ended.set()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
@@ -53,10 +55,15 @@ async def test_an_answer_in_pieces_is_put_together_and_the_next_one_too() -> Non
     )
 
 
-async def test_an_answer_without_a_length_is_refused() -> None:
+async def test_an_unfinished_response_times_out_and_closes_the_connection(
+    monkeypatch,
+) -> None:
+    monkeypatch.setattr(benchmark, "ANSWER_TIMEOUT_S", 0.01)
     piece = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     async with answering(piece) as (shopper, _):
-        with pytest.raises(CentralError, match="no known length"):
+        with pytest.raises(CentralError, match="timed out"):
+            await shopper.post(HEAD, b"{}")
+        with pytest.raises(CentralError, match="closed the connection"):
             await shopper.post(HEAD, b"{}")
 
 

@@ -20,7 +20,7 @@ JOIN_S = 60.0
 
 
 def validators(cluster: Cluster) -> list[str]:
-    found: list[str] = cluster.ask(0, "qbft_getValidatorsByBlockNumber", "latest")
+    found: list[str] = cluster.call(0, "qbft_getValidatorsByBlockNumber", "latest")
     return found
 
 

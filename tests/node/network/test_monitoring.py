@@ -85,16 +85,16 @@ def test_queries_name_metrics_and_labels_that_are_there(
 
 
 def test_operators_see_their_peers_and_who_misses_blocks(cluster: Cluster) -> None:
-    ids = [cluster.ask(at, "admin_nodeInfo")["id"] for at in range(4)]
+    ids = [cluster.call(at, "admin_nodeInfo")["id"] for at in range(4)]
 
     def peers() -> set[str]:
-        return {peer["id"] for peer in cluster.ask(0, "admin_peers")}
+        return {peer["id"] for peer in cluster.call(0, "admin_peers")}
 
     wait_until(lambda: peers() == set(ids[1:]), "all peers", 60)
     cluster.fault("kill", cluster.names[3])
     first = (cluster.height(0) or 0) + 2
     cluster.wait_for_height(first + 4, [0])
-    rows = cluster.ask(0, "qbft_getSignerMetrics", hex(first), hex(first + 4))
+    rows = cluster.call(0, "qbft_getSignerMetrics", hex(first), hex(first + 4))
     [dead] = [row for row in rows if row["address"] == ids[3]]
     assert sum(int(row["proposedBlockCount"], 16) for row in rows) == 4
     assert dead["proposedBlockCount"] == "0x0"

@@ -1,0 +1,60 @@
+"""`chandlery bench sustained` offers orders to a running chain at a constant rate.
+
+Orders are signed in advance and submitted in batches to all nodes. An order is final
+when a block contains it and its receipt reports success. Its latency counts from the
+planned submission time. If a node's transaction pool is full, the order is resent and
+later orders queue behind it. Offering too high a rate therefore measures the chain's
+maximum throughput.
+
+The command reports orders/s, finality latency, and each component's CPU time per order.
+CPU time is also given in multiples of the time for one `ecrecover`, and optionally by
+thread and execution phase. A rate at which the base fee keeps rising is not
+sustainable, because the base fee will exceed the orders' maximum fee.
+
+With `--overload FACTOR` there are two loads. The first uses the given rate, which
+should be near the network's maximum. The second uses FACTOR times that rate. Each
+customer waits for a response before sending the next order, and retries refused orders.
+Retries count towards the rate. Throughput is measured from the end of the warm-up (the
+first fifth of the load) to the last attempt. The test passes if the second load keeps
+the fraction KEPT_MIN of the first load's throughput, every refusal gives a reason, and
+every accepted order becomes final.
+"""
+
+import argparse
+import json
+
+from eth_utils.address import is_hex_address
+
+from chandlery.bench.commands.sustained.overload import compare
+from chandlery.bench.commands.sustained.sending import Plan
+from chandlery.bench.commands.sustained.steady import measure
+from chandlery.bench.errors import BenchError, Exit, shown
+from chandlery.bench.running.session import run_loop
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Run the command and print its results. Return 1 if the --overload test fails."""
+    plan = Plan(
+        arguments.directory,
+        shop_address(arguments.shop),
+        arguments.rate,
+        arguments.seconds,
+        arguments.batch,
+        arguments.profile,
+    )
+    if arguments.overload is None:
+        print(json.dumps(run_loop(measure(plan)), indent=1))
+        return Exit.OK
+    found = run_loop(compare(plan, arguments.overload))
+    print(json.dumps(found, indent=1))
+    return Exit.OK if found["holds"] else Exit.CHECK_FAILED
+
+
+def shop_address(text: str) -> str:
+    """Validate the value of --shop and return it with a 0x prefix."""
+    if not is_hex_address(text.strip()):
+        raise BenchError(
+            f"--shop: an address is needed (0x and 40 hex digits), not {shown(text)}; "
+            "`chandlery shop deploy` prints it"
+        )
+    return "0x" + text.strip()[-40:]

@@ -1,0 +1,123 @@
+"""Measures the CPU time of a node's threads, and that of `ecrecover` as a unit."""
+
+import hashlib
+import statistics
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from chandlery.common.ethereum.secp256k1 import recover, sign
+
+RECOVERIES = 2_000
+PROC = Path("/proc")
+TICK_S = 0.01  # the unit of CPU times in /proc's `stat` (always 100 Hz)
+MAIN_THREAD = "loop"
+
+
+@dataclass(frozen=True, slots=True)
+class Spent:
+    """The CPU time and page faults of a thread since it started."""
+
+    cpu_s: float = 0.0
+    kernel_s: float = 0.0
+    faults: int = 0
+    """The number of minor page faults."""
+
+    def __add__(self, other: "Spent") -> "Spent":
+        return Spent(
+            self.cpu_s + other.cpu_s,
+            self.kernel_s + other.kernel_s,
+            self.faults + other.faults,
+        )
+
+    def __sub__(self, other: "Spent") -> "Spent":
+        return self + Spent(-other.cpu_s, -other.kernel_s, -other.faults)
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """A snapshot of the network's resource counters and base fee."""
+
+    sample: Mapping[str, Any]
+    threads: Mapping[str, Mapping[str, Spent]] = field(default_factory=dict)
+    """The resource use of each thread, by component."""
+    phases_s: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
+    """CPU seconds in each phase of transaction execution, by component."""
+    base_fee: int = 0
+    """The base fee of the latest block, in wei."""
+
+
+def threads_of(pid: int, proc: Path = PROC) -> dict[str, Spent]:
+    """Return the resource use of a process's threads, summed by thread name."""
+    found: dict[str, Spent] = {}
+    for folder in (proc / str(pid) / "task").iterdir():
+        try:
+            name = (folder / "comm").read_text().strip()
+            stat = (folder / "stat").read_text()
+            cpu_ns = int((folder / "schedstat").read_text().split()[0])
+        except OSError:  # the thread has exited
+            continue
+        if folder.name == str(pid):
+            name = MAIN_THREAD
+        # The thread name is in parentheses and may contain spaces, so split only the
+        # text after the last ")".
+        fields = stat[stat.rindex(")") + 2 :].split()
+        spent = Spent(cpu_ns / 1e9, int(fields[12]) * TICK_S, int(fields[7]))
+        found[name] = found.get(name, Spent()) + spent
+    return found
+
+
+def profile_of(before: Reading, after: Reading, orders: int) -> dict[str, Any]:
+    """Return each component's resource use per order, by thread and by execution phase.
+    Components that restarted between the two readings are omitted.
+    """
+    threads = {}
+    for name, now in after.threads.items():
+        was = before.threads.get(name, {})
+        spent = {at: now[at] - was.get(at, Spent()) for at in now}
+        if all(one.cpu_s >= 0 for one in spent.values()):
+            threads[name] = _rows(spent, orders)
+    phases = {
+        name: {
+            phase: round(
+                1e6 * (now[phase] - before.phases_s[name].get(phase, 0)) / orders, 1
+            )
+            for phase in now
+        }
+        for name, now in after.phases_s.items()
+        if name in threads
+    }
+    return {"threads_per_order": threads, "phases_us_per_order": phases}
+
+
+def _rows(spent: Mapping[str, Spent], orders: int) -> dict[str, dict[str, float]]:
+    rows = {
+        name: {
+            "us": round(1e6 * one.cpu_s / orders, 1),
+            "kernel_us": round(1e6 * one.kernel_s / orders, 1),
+            "faults": round(one.faults / orders, 2),
+        }
+        for name, one in spent.items()
+    }
+    return dict(sorted(rows.items(), key=lambda row: -row[1]["us"]))
+
+
+def recovery_us() -> float:
+    """Measure the median CPU microseconds of one `ecrecover` on the calling thread.
+
+    Absolute CPU times depend on the machine and its load. Expressing them as multiples
+    of this time makes them comparable between machines. `ecrecover` is a natural unit,
+    because every validator runs it once per order, with libsecp256k1.
+    """
+    secret = (7).to_bytes(32, "big")
+    messages = [hashlib.sha256(bytes([at])).digest() for at in range(100)]
+    signed = [(m, sign(m, secret)) for m in messages]
+    spent = []
+    for _ in range(RECOVERIES // len(signed)):
+        began = time.thread_time_ns()
+        for message, signature in signed:
+            recover(message, signature)
+        spent.append((time.thread_time_ns() - began) / 1_000 / len(signed))
+    return statistics.median(spent)

@@ -1,0 +1,277 @@
+"""Signs orders, offers them at a constant rate, and tracks them until they are final.
+
+`run_load` is the send loop of both measurements, which differ only in their `Sender`.
+"""
+
+import asyncio
+import json
+import math
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from shlex import quote
+from typing import Any, NamedTuple, Protocol
+
+from eth_abi.exceptions import DecodingError
+
+from chandlery.bench.analysis.cost import used
+from chandlery.bench.analysis.statistics import rank_quantile_ms
+from chandlery.bench.clients.control import Control, sample
+from chandlery.bench.clients.nodes import SEND, Batch, Nodes, RpcRefusal
+from chandlery.bench.clients.wallets import Account, Call, Fees, Signed
+from chandlery.bench.commands.sustained.resources import Reading, threads_of
+from chandlery.bench.errors import BenchError
+from chandlery.bench.load.generator import short_collections
+from chandlery.bench.load.pacing import send_paced
+from chandlery.common.showing import shown_error
+from chandlery.shop_contract.artifact import decode_result, encode_call
+
+ORDER_GAS = 300_000
+ENVELOPE = bytes([1]) * 192
+POLL_S = 0.02
+FINAL_TIMEOUT_S = 120.0
+# A node's default limit on the number of calls in one JSON-RPC batch.
+REQUEST_ORDERS_MAX = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The parameters of the measurement."""
+
+    directory: Path
+    shop: str
+    rate: float
+    seconds: float
+    batch: int
+    profile: bool = False
+
+
+@dataclass(slots=True)
+class Progress:
+    """The state of all orders, by transaction hash. Times are monotonic seconds."""
+
+    sent: dict[str, float] = field(default_factory=dict)
+    """The planned submission time of each order."""
+    final: dict[str, float] = field(default_factory=dict)
+    refused: list[str] = field(default_factory=list)
+    reverted: int = 0
+    blocks: int = 0
+    accepted: list[Signed] = field(default_factory=list)
+    gaps: dict[str, int] = field(default_factory=dict)
+    """The lowest permanently refused nonce of each sender."""
+    put_off: dict[str, str] = field(default_factory=dict)
+    """For each order that a node temporarily refused, the first reason given."""
+
+    def note(self, order: Signed, answer: Any) -> None:
+        """Record a node's final response to an order."""
+        if isinstance(answer, RpcRefusal):
+            self.refused.append(str(answer))
+            lowest = self.gaps.get(order.sender, order.nonce)
+            self.gaps[order.sender] = min(lowest, order.nonce)
+        else:
+            self.accepted.append(order)
+
+    @property
+    def behind_a_refusal(self) -> int:
+        """The number of accepted orders that can never execute, because an earlier
+        nonce of their sender was permanently refused.
+        """
+        return sum(
+            order.nonce > self.gaps.get(order.sender, order.nonce)
+            for order in self.accepted
+            if order.digest not in self.final
+        )
+
+    @property
+    def not_final(self) -> int:
+        """The number of orders that were neither refused nor included in a block."""
+        return len(self.sent) - len(self.final) - len(self.refused)
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A running network. `names` holds the component name of each node."""
+
+    nodes: Nodes
+    control: Control
+    names: tuple[str, ...]
+
+    async def read(self, has_profile: bool) -> Reading:
+        """Read the network's resource counters and base fee. Raises BenchError."""
+        found = await sample(self.control)
+        newest = await self.nodes.anywhere("eth_getBlockByNumber", "latest", False)
+        base_fee = int(newest["baseFeePerGas"], 16)
+        if not has_profile:
+            return Reading(found, base_fee=base_fee)
+        rows = found["components"]
+        threads = {row["name"]: threads_of(row["pid"]) for row in rows if row["pid"]}
+        phases_s = {}
+        for at, name in enumerate(self.names):
+            status = await self.nodes.call(at, "qbft_status")
+            phases_s[name] = dict(status.get("executor_cpu_s", {}))
+        return Reading(found, threads, phases_s, base_fee)
+
+
+@asynccontextmanager
+async def opened(plan: Plan) -> AsyncIterator[Target]:
+    """Connect to the network that runs in `plan.directory`. Raises BenchError."""
+    try:
+        descriptor = json.loads((plan.directory / "descriptor.json").read_text())
+        endpoints, socket = descriptor["endpoints"], str(descriptor["control"])
+    except (OSError, ValueError, KeyError) as error:
+        raise BenchError(
+            f"{plan.directory} is not a running network ({shown_error(error)}): start "
+            f"one with `chandlery network up {quote(str(plan.directory))}`"
+        ) from None
+    nodes, control = Nodes([row["url"] for row in endpoints]), Control(socket)
+    names = tuple(row["component"] for row in endpoints)
+    await nodes.open()
+    try:
+        yield Target(nodes, control, names)
+    finally:
+        await nodes.close()
+        await control.close()
+
+
+async def paced(
+    plan: Plan,
+    rate: float,
+    nodes: Nodes,
+    send: Callable[[int, float], Coroutine[Any, Any, None]],
+) -> float:
+    """Call `send(node, planned_time)` for each batch of orders at the batch's scheduled
+    time.
+
+    The calls run concurrently, and this function waits for all of them. It returns the
+    time at which the last call started.
+    """
+    per_s = rate / plan.batch
+    return await send_paced(
+        math.ceil(round(plan.seconds * per_s, 6)),
+        per_s,
+        lambda number, due_s: send(number % len(nodes.urls), due_s),
+    )
+
+
+class Sender(Protocol):
+    """Chooses the orders of a load, and decides what happens to refused ones."""
+
+    async def send(self, node: int, planned: float) -> None:
+        """Send the batch that is due for `node` at the time `planned`."""
+
+    def is_settled(self) -> bool:
+        """Return whether no order remains to wait for, once sending has ended."""
+
+
+class SendingPeriod(NamedTuple):
+    """The monotonic times of a load's first and last batch, and the CPU seconds that
+    the network used until the last response.
+    """
+
+    start_s: float
+    end_s: float
+    cpu_s: float
+
+
+async def run_load(
+    plan: Plan, target: Target, rate: float, sender: Sender
+) -> SendingPeriod:
+    """Offer `rate` orders per second, and wait for them to become final. Call this
+    within `followed`, which records the receipts.
+    """
+    before = await sample(target.control)
+    start_s = time.monotonic()
+    end_s = await paced(plan, rate, target.nodes, sender.send)
+    usage = used(before, await sample(target.control))
+    await settled(sender.is_settled, FINAL_TIMEOUT_S)
+    return SendingPeriod(start_s, end_s, sum(one.cpu_s for one in usage.values()))
+
+
+@asynccontextmanager
+async def followed(nodes: Nodes, progress: Progress) -> AsyncIterator[None]:
+    """Record the receipts of new blocks in `progress` during the `with` block."""
+    # Read the starting height now, before the caller sends any order.
+    height = int(await nodes.anywhere("eth_blockNumber"), 16)
+    watcher = asyncio.create_task(_follow(nodes, progress, height))
+    try:
+        with short_collections():
+            yield
+    finally:
+        watcher.cancel()
+        with suppress(asyncio.CancelledError):
+            await watcher
+
+
+async def _follow(nodes: Nodes, progress: Progress, height: int) -> None:
+    while True:
+        newest = int(await nodes.anywhere("eth_blockNumber"), 16)
+        if newest <= height:  # a lagging node may report a lower height
+            await asyncio.sleep(POLL_S)
+        for number in range(height + 1, newest + 1):
+            seen = time.monotonic()
+            receipts = await nodes.anywhere("eth_getBlockReceipts", hex(number))
+            if receipts is None:
+                break
+            height = number
+            progress.blocks += 1
+            for receipt in receipts:
+                if receipt["transactionHash"] in progress.sent:
+                    progress.final[receipt["transactionHash"]] = seen
+                    progress.reverted += receipt["status"] != "0x1"
+
+
+async def settled(is_settled: Callable[[], bool], within_s: float) -> None:
+    """Wait until `is_settled()` is true, for at most `within_s` seconds. A timeout
+    raises no error, because unfinished orders are reported in the results.
+    """
+    end = time.monotonic() + within_s
+    while True:
+        if is_settled() or time.monotonic() >= end:
+            return
+        await asyncio.sleep(POLL_S)
+
+
+def latency_figures(latencies_s: Iterable[float]) -> dict[str, float]:
+    """Return the p50 and p99 finality latency under their JSON keys."""
+    latencies_ns = [round(1e9 * seconds) for seconds in latencies_s]
+    return {
+        f"finality_latency_ms_p{percent}": round(ms, 1)
+        for percent in (50, 99)
+        if (ms := rank_quantile_ms(latencies_ns, percent / 100)) is not None
+    }
+
+
+async def price_at(nodes: Nodes, shop: str) -> int:
+    """Return the price of the first candle in wei, or raise BenchError."""
+    view = {"to": shop, "data": "0x" + encode_call("sku", 0, 0, 0).hex()}
+    answer = await nodes.anywhere("eth_call", view, "latest")
+    try:
+        return int(decode_result("sku", bytes.fromhex(answer[2:]))["price"])
+    except (DecodingError, ValueError, KeyError, TypeError):
+        raise BenchError(
+            f"no shop answers at {shop}: `chandlery shop deploy` prints its address"
+        ) from None
+
+
+def sign_order(
+    account: Account, fees: Fees, nonce: int, shop: str, price: int
+) -> Signed:
+    """Sign an order for one candle with a random reference."""
+    reference = secrets.token_bytes(32)
+    data = encode_call("place", 0, 0, 0, 1, price, reference, ENVELOPE)
+    return account.sign(
+        fees, nonce, Call(bytes.fromhex(shop[2:]), price, data, ORDER_GAS)
+    )
+
+
+def request_of(orders: Iterable[Signed]) -> Batch:
+    """Return a JSON-RPC batch that submits the orders."""
+    return Batch([(SEND, (order.raw,)) for order in orders], REQUEST_ORDERS_MAX)
+
+
+def refusal_kind(reason: str) -> str:
+    """Return a refusal's text without the details after its colon."""
+    return reason.partition(":")[0]

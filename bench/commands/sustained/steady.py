@@ -1,0 +1,211 @@
+"""Measures throughput, latency and CPU time at one rate."""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Iterable
+from functools import cached_property
+from heapq import heappop, heappush
+from itertools import islice
+from typing import Any
+
+from chandlery.bench.analysis.cost import used
+from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+from chandlery.bench.clients.transactions import nonces_of, read_fees, read_funders
+from chandlery.bench.clients.wallets import Signed
+from chandlery.bench.commands.sustained.resources import (
+    Reading,
+    profile_of,
+    recovery_us,
+)
+from chandlery.bench.commands.sustained.sending import (
+    FINAL_TIMEOUT_S,
+    Plan,
+    Progress,
+    followed,
+    latency_figures,
+    opened,
+    price_at,
+    refusal_kind,
+    request_of,
+    run_load,
+    sign_order,
+)
+from chandlery.bench.errors import BenchError
+
+REFUSED_FOR_NOW = (
+    "txpool is full",
+    "account limit exceeded",
+    "too many transactions behind a missing nonce",
+)
+AGAIN_S = 0.2
+
+
+class Line:
+    """A retry queue for the orders sent to one node.
+
+    Orders that the node refuses temporarily, for example because its transaction pool
+    is full, are resent oldest first. Retrying stops when the node has accepted no order
+    for FINAL_TIMEOUT_S seconds.
+    """
+
+    def __init__(self, nodes: Nodes, node: int, batch: int, progress: Progress) -> None:
+        self._nodes, self._node, self._batch = nodes, node, batch
+        self._progress = progress
+        self._offered = 0
+        self._waiting: list[tuple[int, Signed]] = []
+        """A heap of the orders that wait to be resent, by sequence number."""
+        self._is_draining = False
+
+    async def offer(self, orders: Iterable[Signed]) -> None:
+        """Submit orders to the node, and resend those that the node refuses
+        temporarily.
+
+        Only one call at a time resends orders, and that call returns when it has
+        finished the retry queue. Concurrent calls just add their orders to the queue
+        and return.
+        """
+        part = list(enumerate(orders, self._offered))
+        self._offered += len(part)
+        if self._is_draining:
+            self._enqueue(part)
+            return
+        await self._submit(part)
+        if self._waiting and not self._is_draining:
+            self._is_draining = True
+            await self._drain()
+            self._is_draining = False
+
+    async def _drain(self) -> None:
+        taken_s, has_room = time.monotonic(), False
+        while self._waiting:
+            if not has_room:
+                await asyncio.sleep(AGAIN_S)
+            size = min(self._batch, len(self._waiting))
+            part = [heappop(self._waiting) for _ in range(size)]
+            is_last = time.monotonic() > taken_s + FINAL_TIMEOUT_S
+            put_off = await self._submit(part, is_last)
+            has_room = not put_off
+            if put_off < size and not is_last:
+                taken_s = time.monotonic()
+
+    async def _submit(
+        self, part: list[tuple[int, Signed]], is_last: bool = False
+    ) -> int:
+        """Submit orders, and queue those that the node refuses temporarily. Return the
+        number of orders that were queued.
+        """
+        calls = request_of(order for _, order in part)
+        answers, again = await self._nodes.batch(self._node, calls), []
+        for (number, order), answer in zip(part, answers, strict=True):
+            reason = str(answer) if isinstance(answer, RpcRefusal) else ""
+            if reason.startswith(REFUSED_FOR_NOW) and not is_last:
+                self._progress.put_off.setdefault(order.digest, reason)
+                again.append((number, order))
+            else:
+                self._progress.note(order, answer)
+        self._enqueue(again)
+        return len(again)
+
+    def _enqueue(self, part: list[tuple[int, Signed]]) -> None:
+        for one in part:
+            heappush(self._waiting, one)
+
+
+class QueueingSender:
+    """Sends every pre-signed order on schedule, through its node's retry queue."""
+
+    def __init__(self, nodes: Nodes, orders: list[list[Signed]], batch: int) -> None:
+        self.progress = Progress()
+        self._batch = batch
+        self._orders = [iter(own) for own in orders]
+        self._queues = [
+            Line(nodes, n, batch, self.progress) for n in range(len(orders))
+        ]
+
+    async def send(self, node: int, planned: float) -> None:
+        """Send the node's next batch of orders."""
+        orders = list(islice(self._orders[node], self._batch))
+        self.progress.sent.update((order.digest, planned) for order in orders)
+        await self._queues[node].offer(orders)
+
+    def is_settled(self) -> bool:
+        """Return whether every order that can still execute is final."""
+        return self.progress.not_final <= self._stuck
+
+    @cached_property
+    def _stuck(self) -> int:
+        return self.progress.behind_a_refusal
+
+
+async def measure(plan: Plan) -> dict[str, Any]:
+    """Run the plan and return its results as JSON data. Raises BenchError."""
+    async with opened(plan) as target:
+        nodes = target.nodes
+        sender = QueueingSender(nodes, await _sign(plan, nodes), plan.batch)
+        progress, recoveries_us = sender.progress, [recovery_us()]
+        before = await target.read(plan.profile)
+        async with followed(nodes, progress):
+            period = await run_load(plan, target, plan.rate, sender)
+        wall_s = max(progress.final.values(), default=time.monotonic()) - period.start_s
+        after = await target.read(plan.profile)
+        recoveries_us.append(recovery_us())
+    return _figures(plan, progress, wall_s, (before, after), recoveries_us)
+
+
+async def _sign(plan: Plan, nodes: Nodes) -> list[list[Signed]]:
+    """Sign all orders in advance, and return one list per node. Each account sends to
+    only one node, as a wallet does, so that its nonces arrive in order.
+    """
+    accounts = read_funders(plan.directory / "accounts.json")[1:]
+    fees = await read_fees(nodes)
+    nonces = await nonces_of(nodes, accounts)
+    price = await price_at(nodes, plan.shop)
+    count = len(nodes.urls)
+    signed: list[list[Signed]] = [[] for _ in range(count)]
+    for number in range(int(plan.rate * plan.seconds)):
+        turn, node = divmod(number // plan.batch, count)
+        own = range(node % len(accounts), len(accounts), count)
+        at = own[(turn * plan.batch + number % plan.batch) % len(own)]
+        order = sign_order(accounts[at], fees, nonces[at], plan.shop, price)
+        signed[node].append(order)
+        nonces[at] += 1
+    return signed
+
+
+def _figures(
+    plan: Plan,
+    progress: Progress,
+    wall_s: float,
+    readings: tuple[Reading, Reading],
+    recoveries_us: list[float],
+) -> dict[str, Any]:
+    before, after = readings
+    spent = used(before.sample, after.sample)
+    good = len(progress.final) - progress.reverted
+    if good <= 0:
+        raise BenchError(f"no order became final; refused: {progress.refused[:1]}")
+    per_order_us = 1e6 * sum(usage.cpu_s for usage in spent.values()) / good
+    final, sent = progress.final, progress.sent
+    return {
+        "offered_per_s": plan.rate,
+        "orders": good,
+        "orders_per_s": round(good / wall_s, 1),
+        "refused": len(progress.refused),
+        "first_refusal": progress.refused[0] if progress.refused else None,
+        "sent_again": dict(Counter(map(refusal_kind, progress.put_off.values()))),
+        "reverted": progress.reverted,
+        "not_final": progress.not_final,
+        "not_final_behind_a_refusal": progress.behind_a_refusal,
+        **latency_figures(final[digest] - sent[digest] for digest in final),
+        "blocks": progress.blocks,
+        "base_fee_wei_before_and_after": [before.base_fee, after.base_fee],
+        "cpu_us_per_order": {
+            name: round(usage.cpu_per_order(good, 10**6))
+            for name, usage in spent.items()
+        },
+        "cpu_us_per_order_all": round(per_order_us),
+        "recovery_us_before_and_after": [round(us, 1) for us in recoveries_us],
+        "cpu_per_order_in_recoveries": round(2 * per_order_us / sum(recoveries_us), 1),
+        **(profile_of(before, after, good) if plan.profile else {}),
+    }

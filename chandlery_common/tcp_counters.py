@@ -1,0 +1,143 @@
+"""Reads the Linux kernel's counters of TCP connections, and finds their processes.
+
+    for connection in read_connections():
+        print(connection.destination, connection.bytes_acked)
+
+The counters are read over netlink, which needs no privileges and does not slow the
+connections.
+
+Source: sock_diag(7); `struct inet_diag_msg` in linux/inet_diag.h; `struct tcp_info` in
+linux/tcp.h.
+"""
+
+import os
+import socket
+import struct
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+_NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
+_NLM_F_REQUEST, _NLM_F_DUMP = 0x1, 0x300
+_ESTABLISHED = 1 << 1
+_INET_DIAG_INFO = 2  # The attribute that holds `struct tcp_info`.
+_HEADER = struct.Struct("=IHHII")
+_REQUEST = struct.Struct("=BBBxI48s")  # `struct inet_diag_req_v2`
+_MESSAGE = struct.Struct("=4x48s16xI")  # The socket id and inode in `inet_diag_msg`.
+_SOCKET_ID = struct.Struct("!2xH4s12x4s12x4xQ")
+_ATTRIBUTE = struct.Struct("=HH")
+# The fields `bytes_acked`, `data_segs_in` and `data_segs_out` of `struct tcp_info`.
+_COUNTERS = struct.Struct("=120xQ24xII")
+_RECEIVE_BYTES = 1 << 18
+_BATCH_REQUESTS = 64
+"""Requests per batch. Their responses must fit into the socket's receive buffer."""
+_TIMEOUT_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class TcpConnection:
+    """One end of an established IPv4 connection, with its counters since it opened.
+
+    `socket_id` is the kernel's id for the socket, which `read_connections` accepts. The
+    kernel never reuses a `cookie`. Only segments with data are counted.
+    """
+
+    socket_id: bytes
+    cookie: int
+    inode: int
+    source_host: str
+    destination: tuple[str, int]
+    bytes_acked: int
+    segments_in: int
+    segments_out: int
+
+
+def read_connections(socket_ids: Sequence[bytes] | None = None) -> list[TcpConnection]:
+    """Return all established IPv4 connections, or those of `socket_ids` that still
+    exist, which avoids a scan of all sockets. Raises OSError, also on other systems.
+    """
+    if sys.platform != "linux":
+        raise OSError("socket statistics need Linux")
+    family = socket.AF_NETLINK
+    with socket.socket(family, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.settimeout(_TIMEOUT_S)
+        bodies = _dump(kernel) if socket_ids is None else _look_up(kernel, socket_ids)
+        return [_decode_connection(body) for body in bodies]
+
+
+def _dump(kernel: socket.socket) -> Iterator[bytes]:
+    kernel.send(_encode_request(b"", _NLM_F_DUMP))
+    for kind, body in _receive(kernel):
+        if kind != _SOCK_DIAG_BY_FAMILY:  # NLMSG_DONE or NLMSG_ERROR ends the dump.
+            if errno := -struct.unpack_from("=i", body)[0]:
+                raise OSError(errno, os.strerror(errno))
+            return
+        yield body
+
+
+def _look_up(kernel: socket.socket, socket_ids: Sequence[bytes]) -> Iterator[bytes]:
+    responses = _receive(kernel)
+    for start in range(0, len(socket_ids), _BATCH_REQUESTS):
+        batch = socket_ids[start : start + _BATCH_REQUESTS]
+        kernel.send(b"".join(map(_encode_request, batch)))
+        for _ in batch:
+            kind, body = next(responses)
+            if kind == _SOCK_DIAG_BY_FAMILY:  # A closed connection gives an error.
+                yield body
+
+
+def _encode_request(socket_id: bytes, flags: int = 0) -> bytes:
+    size, extensions = _HEADER.size + _REQUEST.size, 1 << (_INET_DIAG_INFO - 1)
+    header = _HEADER.pack(size, _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST | flags, 0, 0)
+    return header + _REQUEST.pack(
+        socket.AF_INET, socket.IPPROTO_TCP, extensions, _ESTABLISHED, socket_id
+    )
+
+
+def _receive(kernel: socket.socket) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and body of each netlink message."""
+    while True:
+        data, offset = kernel.recv(_RECEIVE_BYTES), 0
+        while offset < len(data):
+            length, kind, *_ = _HEADER.unpack_from(data, offset)
+            yield kind, data[offset + _HEADER.size : offset + length]
+            offset += _aligned(length)
+
+
+def _decode_connection(body: bytes) -> TcpConnection:
+    socket_id, inode = _MESSAGE.unpack_from(body)
+    port, source, host, cookie = _SOCKET_ID.unpack(socket_id)
+    info, offset = b"", _MESSAGE.size
+    while offset < len(body):
+        length, kind = _ATTRIBUTE.unpack_from(body, offset)
+        if kind == _INET_DIAG_INFO:
+            info = body[offset + _ATTRIBUTE.size : offset + length]
+        offset += _aligned(length)
+    # The counters that an old kernel lacks are read as zero.
+    counters = _COUNTERS.unpack_from(info.ljust(_COUNTERS.size, b"\0"))
+    addresses = socket.inet_ntoa(source), (socket.inet_ntoa(host), port)
+    return TcpConnection(socket_id, cookie, inode, *addresses, *counters)
+
+
+def _aligned(length: int) -> int:
+    return (length + 3) & ~3
+
+
+def socket_owners(pids: Mapping[str, Iterable[int]]) -> dict[int, str]:
+    """Return the owner of each socket by its inode, given each owner's process ids."""
+    return {
+        inode: name
+        for name, own_pids in pids.items()
+        for pid in own_pids
+        for inode in _socket_inodes(pid)
+    }
+
+
+def _socket_inodes(pid: int) -> Iterator[int]:
+    """Yield the inodes of a process's sockets. It may exit or close them meanwhile."""
+    with suppress(OSError), os.scandir(f"/proc/{pid}/fd") as entries:
+        for entry in entries:
+            with suppress(OSError):
+                if (target := os.readlink(entry)).startswith("socket:["):
+                    yield int(target.removeprefix("socket:[").removesuffix("]"))

@@ -1,0 +1,22 @@
+"""Calls nodes that may be down or overloaded, through the benchmark's client."""
+
+import asyncio
+from typing import Any
+
+from chandlery.bench.clients.http import RequestFailed
+from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+
+
+async def result_or_none(
+    nodes: Nodes, node: int, method: str, *params: object, timeout_s: float
+) -> Any:
+    """Call a method on one node, and return None if the node responds with an error.
+    Raises OSError, which includes TimeoutError, if it does not respond.
+    """
+    try:
+        async with asyncio.timeout(timeout_s):
+            return await nodes.call(node, method, *params)
+    except RpcRefusal:
+        return None
+    except RequestFailed as error:
+        raise ConnectionError(str(error)) from error
