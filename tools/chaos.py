@@ -13,7 +13,7 @@ The test fails if any of the following happens:
 - Nodes disagree on a block, or hold evidence of equivocation.
 - A block is committed without a quorum.
 - The first block after the quorum returns takes longer than RECOVERY_S.
-- With one node down, throughput falls below KEPT_RATE times the healthy rate.
+- With one node down, throughput falls below MIN_THROUGHPUT_RATIO of the healthy rate.
 """
 
 import asyncio
@@ -27,26 +27,26 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from chandlery.bench.clients.nodes import Nodes, connected
+from chandlery.bench.clients.nodes import Nodes
 from chandlery.bench.faults.injector import Relays
 from chandlery.bench.targets.launch import relay_mesh
-from tools.client import result_or_none
+from tools.client import connect, result_or_none
 from tools.cluster import Cluster, chandlery, init_arguments
 
 RECOVERY_S = 5.0
-KEPT_RATE = 0.6
-STRETCH_S = 8.0
+MIN_THROUGHPUT_RATIO = 0.6
+MEASUREMENT_S = 8.0
 SETTLING_S = 2.0
 OUTAGE_S = 4.0
 DEADLINE_S = 60.0
-ANSWER_S = 6.0
+REQUEST_TIMEOUT_S = 6.0
 POLL_S = 0.05
 CLIENTS = 8
 CHAIN_ID = 7102
 
 
 @dataclass
-class Chaos:
+class ChaosRun:
     """The state of one run: acknowledged transfers, measurements and violations."""
 
     cluster: Cluster
@@ -57,15 +57,17 @@ class Chaos:
     rates: list[tuple[float, float]] = field(default_factory=list)
     """Transfers per second in each cycle, as (all nodes up, one node down)."""
     recoveries: dict[str, list[float]] = field(default_factory=dict)
-    complaints: list[str] = field(default_factory=list)
+    violations: list[str] = field(default_factory=list)
 
     async def call(self, at: int, method: str, *params: object) -> Any:
         """Call a JSON-RPC method on node `at`, and return its result, or None for an
         error response. Raises OSError or TimeoutError.
         """
-        return await result_or_none(self.nodes, at, method, *params, timeout_s=ANSWER_S)
+        return await result_or_none(
+            self.nodes, at, method, *params, timeout_s=REQUEST_TIMEOUT_S
+        )
 
-    async def shop(self, client: int) -> None:
+    async def send_transfers(self, client: int) -> None:
         """Send transfers from one account in an endless loop. Each transfer is retried
         on the next node until it is final.
         """
@@ -73,12 +75,12 @@ class Chaos:
         while True:
             raw = "0x" + self.cluster.transfer(account, nonce).hex()
             at = client
-            while not await self._offer(at % 4, raw):
+            while not await self._submit(at % 4, raw):
                 at += 1
                 await asyncio.sleep(POLL_S)
             nonce += 1
 
-    async def _offer(self, at: int, raw: str) -> bool:
+    async def _submit(self, at: int, raw: str) -> bool:
         with contextlib.suppress(OSError, TimeoutError):
             receipt = await self.call(at, "eth_sendRawTransactionSync", raw)
             # The node may have rejected the transaction as a duplicate, so look for its
@@ -102,29 +104,29 @@ class Chaos:
         """Apply `op` (kill, pause, resume or restart) to node `at`."""
         await asyncio.to_thread(self.cluster.fault, op, self.cluster.names[at])
 
-    async def rate(self) -> float:
-        """Measure the acknowledged transfers per second over the next `STRETCH_S`
+    async def measure_throughput(self) -> float:
+        """Measure the acknowledged transfers per second over the next `MEASUREMENT_S`
         seconds.
         """
         before = len(self.acknowledged)
-        await asyncio.sleep(STRETCH_S)
-        return (len(self.acknowledged) - before) / STRETCH_S
+        await asyncio.sleep(MEASUREMENT_S)
+        return (len(self.acknowledged) - before) / MEASUREMENT_S
 
-    async def until(self, probe: Callable[[], Awaitable[bool]], what: str) -> float:
+    async def wait_for(self, probe: Callable[[], Awaitable[bool]], what: str) -> float:
         """Poll until `probe` returns True, and return the elapsed seconds. A timeout is
         recorded as a test failure.
         """
         began_s = time.monotonic()
         while not await probe():
             if time.monotonic() - began_s > DEADLINE_S:
-                self.complaints.append(
+                self.violations.append(
                     f"timed out after {DEADLINE_S:g} s waiting for: {what}"
                 )
                 break
             await asyncio.sleep(POLL_S)
         return time.monotonic() - began_s
 
-    async def is_level(self) -> bool:
+    async def is_in_sync(self) -> bool:
         """Return True if all nodes respond and are within two blocks of each other."""
         heights = [await self.height(at) for at in range(4)]
         return min(heights) >= 0 and max(heights) - min(heights) <= 2
@@ -134,113 +136,115 @@ class Chaos:
         nodes, so that they differ from cycle to cycle.
         """
         one, two = number % 4, (number + 1) % 4
-        witness = (number + 2) % 4
-        await self.until(self.is_level, "all nodes in sync")
-        healthy = await self.rate()
+        observer = (number + 2) % 4
+        await self.wait_for(self.is_in_sync, "all nodes in sync")
+        healthy = await self.measure_throughput()
         await self.fault("kill", one)
         await asyncio.sleep(SETTLING_S)
-        self.rates.append((healthy, await self.rate()))
+        self.rates.append((healthy, await self.measure_throughput()))
         await self.fault("kill", two)
-        await self._outage("killed", witness, lambda: self._restart(two))
+        await self._check_outage("killed", observer, lambda: self._restart(two))
         await self.fault("restart", one)
-        await self.until(self.is_level, "all nodes in sync")
+        await self.wait_for(self.is_in_sync, "all nodes in sync")
         for at in (one, two):
             await self.fault("pause", at)
-        await self._outage("paused", witness, lambda: self.fault("resume", two))
+        await self._check_outage("paused", observer, lambda: self.fault("resume", two))
         await self.fault("resume", one)
-        await self.until(self.is_level, "all nodes in sync")
+        await self.wait_for(self.is_in_sync, "all nodes in sync")
         self.relays.split({self.cluster.names[one], self.cluster.names[two]})
-        await self._outage("in halves", witness, self._heal)
+        await self._check_outage("in halves", observer, self._heal)
 
     async def _restart(self, at: int) -> None:
         """Restart a node and wait until it responds."""
         await self.fault("restart", at)
 
-        async def answers() -> bool:
+        async def responds() -> bool:
             return await self.height(at) >= 0
 
-        await self.until(answers, f"{self.cluster.names[at]} answers")
+        await self.wait_for(responds, f"{self.cluster.names[at]} answers")
 
     async def _heal(self) -> None:
         self.relays.heal()
 
-    async def _outage(
-        self, kind: str, witness: int, end: Callable[[], Awaitable[None]]
+    async def _check_outage(
+        self, kind: str, observer: int, end: Callable[[], Awaitable[None]]
     ) -> None:
         """Check that no block is committed while the quorum is lost. Then call `end` to
         restore the quorum, and record the time until the next block.
         """
         await asyncio.sleep(SETTLING_S)
-        before = await self.height(witness)
+        before = await self.height(observer)
         await asyncio.sleep(OUTAGE_S - SETTLING_S)
-        if await self.height(witness) != before:
-            self.complaints.append(f"a block was committed without a quorum ({kind})")
+        if await self.height(observer) != before:
+            self.violations.append(f"a block was committed without a quorum ({kind})")
         await end()
 
-        async def goes_on() -> bool:
-            return await self.height(witness) > before
+        async def has_new_block() -> bool:
+            return await self.height(observer) > before
 
-        took_s = await self.until(goes_on, f"a block after {kind}")
+        took_s = await self.wait_for(has_new_block, f"a block after {kind}")
         self.recoveries.setdefault(kind, []).append(took_s)
 
-    async def judge(self) -> list[str]:
+    async def run_final_checks(self) -> list[str]:
         """Run the final checks and return all violations."""
-        await self.until(self.is_level, "all nodes in sync at the end")
+        await self.wait_for(self.is_in_sync, "all nodes in sync at the end")
         for at, name in enumerate(self.cluster.names):
             for digest in self.acknowledged:
                 receipt = await self.call(at, "eth_getTransactionReceipt", digest)
                 if receipt is None or receipt["status"] != "0x1":
-                    self.complaints.append(
+                    self.violations.append(
                         f"{name} lost the acknowledged transaction {digest}"
                     )
             if await self.call(at, "qbft_getEvidence"):
-                self.complaints.append(f"{name} keeps evidence of a double signature")
+                self.violations.append(f"{name} keeps evidence of a double signature")
         await asyncio.to_thread(self.cluster.assert_agreement)
         for kind, found in self.recoveries.items():
             if max(found) > RECOVERY_S:
-                self.complaints.append(
+                self.violations.append(
                     f"{kind}: {max(found):.1f} s from a quorum's return to a block"
                 )
         kept = median(dead / healthy for healthy, dead in self.rates if healthy)
-        if kept < KEPT_RATE:
-            self.complaints.append(f"with one node down, throughput is {kept:.0%}")
-        return self.complaints
+        if kept < MIN_THROUGHPUT_RATIO:
+            self.violations.append(f"with one node down, throughput is {kept:.0%}")
+        return self.violations
 
-    def lines(self) -> list[str]:
+    def format_results(self) -> list[str]:
         """Format the measurements as lines of text."""
-        made = [f"{len(self.acknowledged)} transfers acknowledged"]
+        output = [f"{len(self.acknowledged)} transfers acknowledged"]
         for healthy, dead in self.rates:
-            made.append(f"{healthy:.0f}/s healthy, {dead:.0f}/s with one node down")
+            output.append(f"{healthy:.0f}/s healthy, {dead:.0f}/s with one node down")
         for kind, found in self.recoveries.items():
             times = ", ".join(f"{took_s:.2f}" for took_s in found)
-            made.append(f"{kind}: first block after {times} s")
-        return made
+            output.append(f"{kind}: first block after {times} s")
+        return output
 
 
-async def run(directory: Path, minutes: float) -> Chaos:
+async def run(directory: Path, minutes: float) -> ChaosRun:
     """Run at least one cycle, repeat for `minutes`, and then run the final checks."""
     await asyncio.to_thread(chandlery, "init", *init_arguments(directory, 4, CHAIN_ID))
     relays = await relay_mesh(directory)
     cluster = await asyncio.to_thread(Cluster, directory, 4, CHAIN_ID)
     ends_s = time.monotonic() + minutes * 60
     try:
-        async with connected(cluster.urls) as nodes:
-            chaos = Chaos(cluster, relays, nodes)
+        async with connect(cluster.urls) as nodes:
+            chaos = ChaosRun(cluster, relays, nodes)
             clients = min(CLIENTS, len(cluster.accounts))
-            loads = [asyncio.create_task(chaos.shop(i)) for i in range(clients)]
+            loads = [
+                asyncio.create_task(chaos.send_transfers(i)) for i in range(clients)
+            ]
             number = 0
             try:
                 while not number or time.monotonic() < ends_s:
                     await chaos.cycle(number)
                     number += 1
                     left_s = max(0.0, ends_s - time.monotonic())
-                    told = f"{len(chaos.acknowledged)} transfers acknowledged"
-                    print(f"cycle {number}: {told}, {left_s:.0f} s left", flush=True)
+                    summary = f"{len(chaos.acknowledged)} transfers acknowledged"
+                    print(f"cycle {number}: {summary}, {left_s:.0f} s left", flush=True)
             finally:
                 for load in loads:
                     load.cancel()
                 await asyncio.gather(*loads, return_exceptions=True)
-            await chaos.judge()
+            await chaos.run_final_checks()
             return chaos
     finally:
         await asyncio.to_thread(cluster.down)
@@ -252,11 +256,11 @@ def main(words: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="chaos-") as folder:
         directory = Path(words[1]) if len(words) > 1 else Path(folder) / "net"
         chaos = asyncio.run(run(directory, float(words[0]) if words else 1.0))
-    print(*chaos.lines(), sep="\n")
+    print(*chaos.format_results(), sep="\n")
     print(
-        *(f"! {complaint}" for complaint in chaos.complaints or ["all checks passed"])
+        *(f"! {violation}" for violation in chaos.violations or ["all checks passed"])
     )
-    return int(bool(chaos.complaints))
+    return int(bool(chaos.violations))
 
 
 if __name__ == "__main__":

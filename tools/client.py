@@ -1,10 +1,23 @@
 """Calls nodes that may be down or overloaded, through the benchmark's client."""
 
 import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from typing import Any
 
 from chandlery.bench.clients.http import RequestFailed
 from chandlery.bench.clients.nodes import Nodes, RpcRefusal
+
+
+@asynccontextmanager
+async def connect(urls: Sequence[str]) -> AsyncIterator[Nodes]:
+    """Open a client for the nodes at `urls`, which does not wait out a full pool."""
+    nodes = Nodes(urls)
+    await nodes.open()
+    try:
+        yield nodes
+    finally:
+        await nodes.close()
 
 
 async def result_or_none(

@@ -19,6 +19,8 @@ from chandlery.bench.results.document import number
 from chandlery.bench.results.folder import write_json
 from tools import devchain_figures, engine_figures, history_figures
 from tools.cluster import chandlery
+from tools.devchain_client import Client, DevProcess, dev_command
+from tools.sample_orders import Orders
 
 BLOCK_ORDERS = 100
 EXECUTOR_RUNS = (
@@ -67,8 +69,8 @@ def devchain() -> Iterator[Figure]:
 
     yield figure("startup time", tool.ready_s("native"), "s")
     yield figure("pytest run with one test", tool.first_test()[0], "s")
-    orders = engine_figures.Orders()
-    with tool.DevProcess(tool.ours("native")) as dev, tool.Client(dev.url) as client:
+    orders = Orders()
+    with DevProcess(dev_command("native")) as dev, Client(dev.url) as client:
         tool.prepare(client, orders)
         tool.sequential(dev, client, orders.payments(tool.WARM_UP))
         rate = tool.sequential(dev, client, orders.take(DEVCHAIN_ORDERS))

@@ -12,162 +12,32 @@ persistent connection, so the results exclude the overhead of a client library.
 import argparse
 import asyncio
 import os
-import re
-import socket
 import statistics
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
-from urllib.parse import urlsplit
 
-import orjson
 import psutil
 
 from chandlery.bench.analysis.statistics import rank_quantile_ms
 from chandlery.common.installed import PYTHON_MODULE
 from chandlery.node.devchain.node import DevNode, DevSettings
-from tools.engine_figures import (
-    CHAIN_ID,
-    ORDERS,
-    Orders,
-    contract_code,
+from tools.devchain_client import (
+    TIMEOUT_S,
+    Client,
+    ClientError,
+    DevProcess,
+    anvil,
+    batch,
+    dev_command,
+    request,
+    result_of,
 )
-
-READ_BYTES = 1 << 16
-TIMEOUT_S = 60.0
-STOP_TIMEOUT_S = 20.0
-END_OF_HEAD = b"\r\n\r\n"
-LENGTH = re.compile(rb"content-length: (\d+)", re.IGNORECASE)
-
-
-class ClientError(Exception):
-    """The chain returned an error or did not respond."""
-
-    exit_code = 1
-
-
-class Client:
-    """A blocking HTTP client that sends one request at a time over one connection."""
-
-    def __init__(self, url: str) -> None:
-        where = urlsplit(url)
-        self._host = f"{where.hostname}:{where.port}"
-        address = (where.hostname or "", where.port or 0)
-        self._socket = socket.create_connection(address, TIMEOUT_S)
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-
-    def __enter__(self) -> "Client":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._socket.close()
-
-    def post(self, body: bytes) -> bytes:
-        """Send a POST request and return the response body. Raises ClientError."""
-        head = (
-            f"POST / HTTP/1.1\r\nHost: {self._host}\r\n"
-            f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
-        )
-        self._socket.sendall(head.encode() + body)
-        answer = b""
-        while END_OF_HEAD not in answer:
-            answer += self._read()
-        found, _, content = answer.partition(END_OF_HEAD)
-        length = LENGTH.search(found)
-        if length is None:
-            raise ClientError(f"an answer without a length: {found!r}")
-        while len(content) < int(length[1]):
-            content += self._read()
-        return content
-
-    def ask(self, method: str, *params: Any) -> Any:
-        """Call a JSON-RPC method and return its result. Raises ClientError."""
-        return result_of(self.post(request(method, *params)))
-
-    def _read(self) -> bytes:
-        data = self._socket.recv(READ_BYTES)
-        if not data:
-            raise ClientError("the connection was closed")
-        return data
-
-
-def request(method: str, *params: Any) -> bytes:
-    """Encode a JSON-RPC request."""
-    return orjson.dumps(_request(method, params))
-
-
-def batch(method: str, each: list[str]) -> bytes:
-    """Encode a JSON-RPC batch that calls `method` once for each value in `each`."""
-    return orjson.dumps([_request(method, (only,)) for only in each])
-
-
-def result_of(answer: bytes) -> Any:
-    """Return a response's result, or a list of them for a batch. Raises ClientError."""
-    parsed = orjson.loads(answer)
-    if isinstance(parsed, list):
-        return [_answered(one) for one in parsed]
-    return _answered(parsed)
-
-
-def _request(method: str, params: tuple[Any, ...]) -> dict[str, Any]:
-    return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
-
-
-def _answered(answer: dict[str, Any]) -> Any:
-    if "error" in answer:
-        raise ClientError(str(answer["error"]))
-    return answer["result"]
-
-
-class DevProcess:
-    """A `chandlery dev` or anvil process. `ready_s` is its startup time."""
-
-    def __init__(self, command: Sequence[str]) -> None:
-        began = time.perf_counter()
-        self._process = subprocess.Popen(
-            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-        )
-        self.url = self._url()
-        self.ready_s = time.perf_counter() - began
-        self._usage = psutil.Process(self._process.pid)
-        # Drain the process's output, or it would block once the pipe is full.
-        self._reader = threading.Thread(target=self._read_log, daemon=True)
-        self._reader.start()
-
-    def __enter__(self) -> "DevProcess":
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._process.terminate()
-        self._process.wait(STOP_TIMEOUT_S)
-        self._reader.join(STOP_TIMEOUT_S)
-        if self._process.stdout is not None:
-            self._process.stdout.close()
-
-    def cpu_s(self) -> float:
-        """Return the CPU seconds that the process has used."""
-        times = self._usage.cpu_times()
-        return float(times.user + times.system)
-
-    def _read_log(self) -> None:
-        for _ in self._process.stdout or ():
-            pass
-
-    def _url(self) -> str:
-        said = ""
-        for line in self._process.stdout or ():
-            said += line
-            found = re.match(r"Listening on (?:http://)?(\S+)", line)
-            if found:
-                return f"http://{found[1]}"
-        raise ClientError(f"the dev chain ended: {said}")
-
+from tools.sample_orders import CHAIN_ID, ORDERS, Orders, contract_code
 
 BALANCE = hex(10**24)
 STARTS = 5
@@ -200,22 +70,11 @@ class Resets:
     growth_bytes: int
 
 
-def ours(executor: str) -> list[str]:
-    """Return the command that starts `chandlery dev` on a free port."""
-    command = [*PYTHON_MODULE, "chandlery", "dev", "--executor", executor]
-    return [*command, "--port", "0", "--chain-id", str(CHAIN_ID)]
-
-
-def anvil(program: str) -> list[str]:
-    """Return the command that starts anvil on a free port."""
-    return [program, "--port", "0", "--chain-id", str(CHAIN_ID)]
-
-
 def ready_s(executor: str) -> float:
     """Return the median startup time of `chandlery dev` in seconds."""
     took = []
     for _ in range(STARTS):
-        with DevProcess(ours(executor)) as dev:
+        with DevProcess(dev_command(executor)) as dev:
             took.append(dev.ready_s)
     return statistics.median(took)
 
@@ -258,7 +117,7 @@ def sequential(dev: DevProcess, client: Client, raws: Sequence[bytes]) -> Rate:
     """Measure the throughput of transactions sent over HTTP one at a time. Each is sent
     after the previous one's receipt has arrived.
     """
-    bodies = [_sends(raw) for raw in raws]
+    bodies = [_send_request(raw) for raw in raws]
     before, began = dev.cpu_s(), time.perf_counter()
     for body in bodies:
         _wait_for(client, result_of(client.post(body)))
@@ -286,10 +145,10 @@ async def in_process(executor: str, count: int) -> Rate:
     """Measure the throughput of orders passed one at a time to an in-process JSON-RPC
     dispatcher, without a socket.
     """
-    node, orders = await _opened(executor)
+    node, orders = await _open_dev_node(executor)
     ask = node.dispatcher.answer
     try:
-        bodies = [_sends(raw) for raw in orders.take(count)]
+        bodies = [_send_request(raw) for raw in orders.take(count)]
         cpu, began = time.process_time(), time.perf_counter()
         for body in bodies:
             sent = await _result(ask, body)
@@ -306,7 +165,7 @@ async def resets(executor: str, count: int) -> Resets:
     and taking a new one. Between resets, a simulated test changes a balance and sends
     an order.
     """
-    node, orders = await _opened(executor)
+    node, orders = await _open_dev_node(executor)
     ask = node.dispatcher.answer
     try:
         bodies = _first_orders(orders, count)
@@ -340,7 +199,7 @@ def prepare(client: Client, orders: Orders) -> None:
         client.ask("anvil_setBalance", _hex(key.address), BALANCE)
 
 
-async def _opened(executor: str) -> tuple[DevNode, Orders]:
+async def _open_dev_node(executor: str) -> tuple[DevNode, Orders]:
     orders = Orders()
     node = await DevNode.open(DevSettings(executor=executor, chain_id=CHAIN_ID))
     ask = node.dispatcher.answer
@@ -357,7 +216,7 @@ def _first_orders(orders: Orders, count: int) -> list[bytes]:
     bodies: list[bytes] = []
     while len(bodies) < count:
         orders.nonces = [0] * len(orders.keys)
-        bodies += [_sends(raw) for raw in orders.take(len(orders.keys))]
+        bodies += [_send_request(raw) for raw in orders.take(len(orders.keys))]
     return bodies[:count]
 
 
@@ -365,7 +224,7 @@ async def _result(ask: Ask, body: bytes) -> object:
     return result_of(await ask(body) or b"null")
 
 
-def _sends(raw: bytes) -> bytes:
+def _send_request(raw: bytes) -> bytes:
     return request("eth_sendRawTransaction", _hex(raw))
 
 
@@ -427,19 +286,19 @@ def main(arguments: Sequence[str]) -> int:
     )
     chosen = parser.parse_args(arguments)
     executor = chosen.executor
-    _say("ready to listen", f"{ready_s(executor):.2f} s")
+    _print_figure("ready to listen", f"{ready_s(executor):.2f} s")
     wall_s, cpu_s = first_test()
-    _say("pytest with one first test", f"{wall_s:.2f} s, {cpu_s:.2f} s of CPU")
-    over_http(ours(executor), chosen)
+    _print_figure("pytest with one first test", f"{wall_s:.2f} s, {cpu_s:.2f} s of CPU")
+    over_http(dev_command(executor), chosen)
     if chosen.anvil:
         over_http(anvil(chosen.anvil), chosen)
     alone = asyncio.run(in_process(executor, chosen.orders))
-    _say("orders one by one, in the process", _shown(alone))
+    _print_figure("orders one by one, in the process", _format_rate(alone))
     found = asyncio.run(resets(executor, chosen.resets))
-    _say(f"{chosen.resets:,} resets, p50", f"{found.p50_ms:.3f} ms")
-    _say(f"{chosen.resets:,} resets, p95", f"{found.p95_ms:.3f} ms")
+    _print_figure(f"{chosen.resets:,} resets, p50", f"{found.p50_ms:.3f} ms")
+    _print_figure(f"{chosen.resets:,} resets, p95", f"{found.p95_ms:.3f} ms")
     growth = found.growth_bytes / MIB
-    _say("memory added by the last nine tenths", f"{growth:.1f} MiB")
+    _print_figure("memory added by the last nine tenths", f"{growth:.1f} MiB")
     return 0
 
 
@@ -447,22 +306,24 @@ def over_http(command: Sequence[str], chosen: argparse.Namespace) -> None:
     """Start a dev chain with its default logging, and print its HTTP throughput."""
     orders = Orders()
     with DevProcess(command) as dev, Client(dev.url) as client:
-        _say("executor", client.ask("web3_clientVersion"))
+        _print_figure("executor", client.ask("web3_clientVersion"))
         prepare(client, orders)
         sequential(dev, client, orders.payments(WARM_UP))
         rate = sequential(dev, client, orders.payments(chosen.orders))
-        _say("payments one by one, over HTTP", _shown(rate))
+        _print_figure("payments one by one, over HTTP", _format_rate(rate))
         rate = sequential(dev, client, orders.take(chosen.orders))
-        _say("orders one by one, over HTTP", _shown(rate))
+        _print_figure("orders one by one, over HTTP", _format_rate(rate))
         rate = batched(dev, client, orders, chosen.batch, chosen.batches)
-        _say(f"orders in batches of {chosen.batch}, over HTTP", _shown(rate))
+        _print_figure(
+            f"orders in batches of {chosen.batch}, over HTTP", _format_rate(rate)
+        )
 
 
-def _shown(rate: Rate) -> str:
+def _format_rate(rate: Rate) -> str:
     return f"{rate.per_s:,.0f} per second, {rate.cpu_us:.0f} us of CPU each"
 
 
-def _say(what: str, found: str) -> None:
+def _print_figure(what: str, found: str) -> None:
     print(f"{what:42}{found}", flush=True)
 
 

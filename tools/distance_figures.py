@@ -33,7 +33,7 @@ from chandlery.bench.running.session import (
 from chandlery.common.jsonrpc import call
 from chandlery.common.relay import LinkConditions
 
-PLACES = ("north", "east", "south", "west")
+SITES = ("north", "east", "south", "west")
 """The names of the four emulated regions, each with one validator. The last region has
 no clients.
 """
@@ -98,18 +98,18 @@ reruns_max = 0
 """
 
 
-def scenario_of(way_ms: float, seconds: int) -> str:
-    """Return a benchmark scenario, as TOML, with a one-way network delay of `way_ms`
+def scenario_text(delay_ms: float, seconds: int) -> str:
+    """Return a benchmark scenario, as TOML, with a one-way network delay of `delay_ms`
     between any two regions.
     """
-    return SCENARIO.format(target=TARGET, seconds=seconds) + "".join(_sites(way_ms))
+    return SCENARIO.format(target=TARGET, seconds=seconds) + "".join(_sites(delay_ms))
 
 
-def _sites(way_ms: float) -> Iterator[str]:
-    if not way_ms:
+def _sites(delay_ms: float) -> Iterator[str]:
+    if not delay_ms:
         return
-    for at, name in enumerate(PLACES):
-        trips = ", ".join(f"{other} = {2 * way_ms}" for other in PLACES[:at])
+    for at, name in enumerate(SITES):
+        trips = ", ".join(f"{other} = {2 * delay_ms}" for other in SITES[:at])
         yield f'\n[[site]]\nname = "{name}"\nround_trips_ms = {{ {trips} }}\n'
     yield "share = 0\n"
 
@@ -118,11 +118,11 @@ def _sites(way_ms: float) -> Iterator[str]:
 class Order:
     """An order's latency, and the consensus round in which its block was committed."""
 
-    wait_ms: float
+    latency_ms: float
     round: int
 
 
-class Door:
+class OrderGate:
     """Limits the load to one order at a time, and blocks all orders while `is_open` is
     false.
     """
@@ -130,7 +130,7 @@ class Door:
     session: SteadySession
     is_open = False
 
-    def lets_in(self) -> bool:
+    def may_order(self) -> bool:
         """Return True if a client that arrives now may place an order."""
         return self.is_open and not self.session.waiting
 
@@ -168,35 +168,37 @@ def _rounds(url: str, heights: range) -> Iterator[int]:
         ] * count
 
 
-async def row(way_ms: float, seconds: int, folder: Path) -> str:
+async def measure_delay(delay_ms: float, seconds: int, folder: Path) -> str:
     """Run all measurements for one delay, and return them as a table row."""
-    door = Door()
+    gate = OrderGate()
     plan = SteadyLoad(
         *(TARGET, folder, 10 * (WARMUP_S + seconds), VISITS_PER_S),
-        comes=door.lets_in,
-        scenario=scenario_of(way_ms, seconds),
+        comes=gate.may_order,
+        scenario=scenario_text(delay_ms, seconds),
     )
     async with steady_load(plan, lambda _: None) as session:
-        door.session = session
-        await door.orders(WARMUP_S)
-        usual = await door.orders(seconds)
-        usual_ms = median(order.wait_ms for order in usual)
+        gate.session = session
+        await gate.orders(WARMUP_S)
+        usual = await gate.orders(seconds)
+        usual_ms = median(order.latency_ms for order in usual)
         later = f"{sum(order.round > 0 for order in usual)} of {len(usual)}"
-        told = f"{way_ms:4.0f} ms{usual_ms:9.0f} ms{usual_ms - WAYS * way_ms:11.0f} ms"
+        told = (
+            f"{delay_ms:4.0f} ms{usual_ms:9.0f} ms{usual_ms - WAYS * delay_ms:11.0f} ms"
+        )
         told += f"{later:>16}"
         if (distances := session.running.distances) is None:
             return told
-        await session.begin("kill", PLACES[-1])
-        _, *turns = [one for one in await door.orders(seconds) if one.round]
-        turn_ms = median(order.wait_ms for order in turns) - usual_ms
+        await session.begin("kill", SITES[-1])
+        _, *turns = [one for one in await gate.orders(seconds) if one.round]
+        turn_ms = median(order.latency_ms for order in turns) - usual_ms
         await session.end()
-        await door.orders(WARMUP_S)
-        for relay in distances.relays.between(*PLACES[:2]):
+        await gate.orders(WARMUP_S)
+        for relay in distances.relays.between(*SITES[:2]):
             relay.forth.weather = relay.back.weather = LOSSY
-        lossy_ms = median(order.wait_ms for order in await door.orders(seconds))
+        lossy_ms = median(order.latency_ms for order in await gate.orders(seconds))
         return (
             f"{told}{lossy_ms:11.0f} ms{turn_ms:11.0f} ms"
-            f"{turn_ms / (2 * way_ms):13.1f}  {distances.method}"
+            f"{turn_ms / (2 * delay_ms):13.1f}  {distances.method}"
         )
 
 
@@ -223,9 +225,12 @@ def main() -> None:
         "   a dead turn  round trips  links",
         flush=True,
     )
-    for way_ms in asked.ways:
+    for delay_ms in asked.ways:
         with tempfile.TemporaryDirectory(prefix="distance-") as folder:
-            print(run_loop(row(way_ms, asked.seconds, Path(folder))), flush=True)
+            print(
+                run_loop(measure_delay(delay_ms, asked.seconds, Path(folder))),
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

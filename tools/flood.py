@@ -7,11 +7,12 @@ latency and node memory are measured for SECONDS without the flood and then with
 flooder runs in a separate process at idle priority, so that its own CPU use does not
 distort the result.
 
-The run fails if a transfer is not final within ANSWER_S, if a node grows by more than
-GROWTH_MIB (STRANGERS_MIB for unauthenticated floods), or if a flooding connection is
-not closed. The change in p99 latency is reported but never fails the run, because a
-single disk or host stall can dominate a p99. To reveal such stalls, each row also shows
-the slowest fsync of an unrelated file and the CPU steal time during the flood.
+The run fails if a transfer is not final within REQUEST_TIMEOUT_S, if a node grows by
+more than GROWTH_MIB (UNAUTHENTICATED_GROWTH_MIB for unauthenticated floods), or if a
+flooding connection is not closed. The change in p99 latency is reported but never fails
+the run, because a single disk or host stall can dominate a p99. To reveal such stalls,
+each row also shows the slowest fsync of an unrelated file and the CPU steal time during
+the flood.
 """
 
 import argparse
@@ -32,7 +33,7 @@ from pathlib import Path
 import psutil
 
 from chandlery.bench.analysis.statistics import rank_quantile_ms
-from chandlery.bench.clients.nodes import Nodes, connected
+from chandlery.bench.clients.nodes import Nodes
 from chandlery.bench.clients.wallets import Account, Fees
 from chandlery.bench.load.generator import set_slice
 from chandlery.bench.load.pacing import send_paced
@@ -40,35 +41,36 @@ from chandlery.common.processes.control import CONTROL_SOCKET, call_control
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from chandlery.node.storage.system import SYSTEM_FILES
 from chandlery.node.transport.rate_limits import BAN_MS
-from tools.client import result_or_none
+from tools.client import connect, result_or_none
 from tools.cluster import MAX_FEE_WEI, TIP_WEI, Cluster, chandlery, init_arguments
-from tools.flooder import FLOODS, TRANSFER, Tally
+from tools.flood_client import ConnectionStats
+from tools.flooder import FLOODS, TRANSFER
 
 CHAIN_ID = 7103
 FEES = Fees(CHAIN_ID, MAX_FEE_WEI, TIP_WEI)
 RATE_PER_S = 40.0
-ANSWER_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 FLUSH_EVERY_S = 0.025
 GROWTH_MIB = 96.0
 """Maximum allowed memory growth of a node during a flood from an authenticated peer. A
 message passes through four processing stages. The limit allows two maximum-size
 messages per stage, plus a margin.
 """
-STRANGERS_MIB = 32.0
+UNAUTHENTICATED_GROWTH_MIB = 32.0
 """Allowed memory growth of a node during a flood of unauthenticated connections. It
 allows half a megabyte per connection.
 """
-LONGEST_S = 9.0
+MAX_CONNECTION_S = 9.0
 """Seconds within which a node must close a flooding or idle connection."""
 SETTLING_S = 2.0
 LOWEST_PRIORITY = 19
 LONGEST_SLICE_NS = 100_000_000
-LOST_NS = round(1e9 * ANSWER_S)
+LOST_NS = round(1e9 * REQUEST_TIMEOUT_S)
 """The latency that is recorded for a transfer without a receipt."""
 
 
 @dataclass(frozen=True)
-class Measured:
+class LoadResult:
     """The measurements of one period of load."""
 
     p99_ms: float
@@ -78,18 +80,18 @@ class Measured:
     """The longest delay of a periodic fsync on a test file. A high value shows that the
     disk or the host stalled.
     """
-    stolen: float
+    steal_share: float
     p50_ms: float = 0.0
 
 
 @dataclass(frozen=True)
-class Row:
+class FloodResult:
     """The results for one kind of flood."""
 
     kind: str
-    before: Measured
-    during: Measured
-    tally: Tally
+    before: LoadResult
+    during: LoadResult
+    stats: ConnectionStats
 
     @property
     def ratio(self) -> float:
@@ -107,9 +109,13 @@ class Row:
     @property
     def growth_limit_mib(self) -> float:
         """The maximum allowed memory growth of a node."""
-        return STRANGERS_MIB if FLOODS[self.kind].key == "none" else GROWTH_MIB
+        return (
+            UNAUTHENTICATED_GROWTH_MIB
+            if FLOODS[self.kind].key == "none"
+            else GROWTH_MIB
+        )
 
-    def complaints(self) -> list[str]:
+    def violations(self) -> list[str]:
         """Return the limits that were violated during this flood."""
         found = []
         if self.during.unanswered:
@@ -117,22 +123,25 @@ class Row:
         if self.growth_mib > self.growth_limit_mib:
             most = f"at most {self.growth_limit_mib:.0f}"
             found.append(f"a node grew by {self.growth_mib:.0f} MiB, {most}")
-        if not self.tally.made:
+        if not self.stats.made:
             found.append("no connection was made")
-        if FLOODS[self.kind].is_cut and self.tally.longest_s > LONGEST_S:
-            found.append(f"a connection lived for {self.tally.longest_s:.1f} s")
-        return [f"{self.kind}: {complaint}" for complaint in found]
+        if (
+            FLOODS[self.kind].must_disconnect
+            and self.stats.longest_s > MAX_CONNECTION_S
+        ):
+            found.append(f"a connection lived for {self.stats.longest_s:.1f} s")
+        return [f"{self.kind}: {violation}" for violation in found]
 
-    def line(self) -> str:
+    def format_row(self) -> str:
         """Format the row for the results table."""
-        tally = self.tally
+        stats = self.stats
         return (
             f"{self.kind:<28}{self.before.p50_ms:>8.0f}{self.during.p50_ms:>8.0f}"
             f"{self.before.p99_ms:>8.0f}{self.during.p99_ms:>8.0f}"
-            f"{self.ratio:>7.2f}{self.during.flush_ms:>10.0f}{self.during.stolen:>8.0%}"
+            f"{self.ratio:>7.2f}{self.during.flush_ms:>10.0f}{self.during.steal_share:>8.0%}"
             f"{self.growth_mib:>8.1f}{self.growth_limit_mib:>6.0f}"
-            f"{tally.made:>8}{tally.cut:>8}"
-            f"{tally.refused:>9}{tally.longest_s:>10.2f}{tally.sent_mb:>9.1f}"
+            f"{stats.made:>8}{stats.cut:>8}"
+            f"{stats.refused:>9}{stats.longest_s:>10.2f}{stats.sent_mb:>9.1f}"
         )
 
 
@@ -144,9 +153,9 @@ HEADER = (
 )
 
 
-def complaints(rows: Sequence[Row]) -> list[str]:
+def violations(rows: Sequence[FloodResult]) -> list[str]:
     """Return the limits that were violated during any of the floods."""
-    return [complaint for row in rows for complaint in row.complaints()]
+    return [violation for row in rows for violation in row.violations()]
 
 
 def slowest_flush_ms(folder: Path, ended: threading.Event) -> float:
@@ -164,12 +173,12 @@ def slowest_flush_ms(folder: Path, ended: threading.Event) -> float:
     return 1000 * slowest_s
 
 
-def stolen_s() -> float:
+def steal_time_s() -> float:
     """Return the CPU steal time per core since boot, or 0 if it is not reported."""
     return float(getattr(psutil.cpu_times(), "steal", 0)) / (os.cpu_count() or 1)
 
 
-class Load:
+class TransferLoad:
     """Sends transfers at a steady rate, and measures the time until each has a
     receipt.
     """
@@ -185,7 +194,7 @@ class Load:
         self.nodes = list(range(len(cluster.urls)))
         """The indexes of the nodes that receive transfers."""
 
-    async def without_last(self) -> None:
+    async def prepare_validator_flood(self) -> None:
         """Prepare for a flood that authenticates with the last validator's key.
 
         The first call kills that validator. Each flood gets the key banned by the other
@@ -197,11 +206,11 @@ class Load:
             await asyncio.to_thread(self.cluster.fault, "kill", self.cluster.names[-1])
             # The killed validator's first missed proposal causes a latency spike. Let
             # that pass before measuring.
-            await self.stretch(SETTLING_S)
+            await self.measure_period(SETTLING_S)
         else:
             await asyncio.sleep(BAN_MS / 1000)
 
-    async def stretch(self, seconds: float) -> Measured:
+    async def measure_period(self, seconds: float) -> LoadResult:
         """Send transfers for `seconds`, wait for all of them and return the results."""
         latencies_ns: list[int] = []
 
@@ -211,20 +220,20 @@ class Load:
             latencies_ns.append(latency_ns if is_final else LOST_NS)
 
         peaks: dict[str, float] = {}
-        watch = asyncio.create_task(self._watch(peaks))
+        watch = asyncio.create_task(self._sample_memory(peaks))
         ended, folder = threading.Event(), self.cluster.directory
         flush = asyncio.create_task(asyncio.to_thread(slowest_flush_ms, folder, ended))
-        began_s, stolen_before_s = time.monotonic(), stolen_s()
+        began_s, stolen_before_s = time.monotonic(), steal_time_s()
         try:
             await send_paced(max(1, int(seconds * RATE_PER_S)), RATE_PER_S, send)
         finally:
             ended.set()
             watch.cancel()
-        stolen = (stolen_s() - stolen_before_s) / (time.monotonic() - began_s)
+        steal_share = (steal_time_s() - stolen_before_s) / (time.monotonic() - began_s)
         await asyncio.gather(watch, return_exceptions=True)
         lost = sum(ns >= LOST_NS for ns in latencies_ns)
         p50_ms, p99_ms = (rank_quantile_ms(latencies_ns, q) or 0.0 for q in (0.5, 0.99))
-        return Measured(p99_ms, lost, peaks, await flush, stolen, p50_ms)
+        return LoadResult(p99_ms, lost, peaks, await flush, steal_share, p50_ms)
 
     async def _transfer(self, number: int) -> bool:
         """Send a transfer, and return whether its receipt arrived in time."""
@@ -234,12 +243,16 @@ class Load:
         self.nonces[sender] += 1
         with suppress(OSError):
             receipt = await result_or_none(
-                self.client, node, "eth_sendRawTransactionSync", raw, timeout_s=ANSWER_S
+                self.client,
+                node,
+                "eth_sendRawTransactionSync",
+                raw,
+                timeout_s=REQUEST_TIMEOUT_S,
             )
             return receipt is not None
         return False
 
-    async def _watch(self, peaks: dict[str, float]) -> None:
+    async def _sample_memory(self, peaks: dict[str, float]) -> None:
         while True:
             answer = await asyncio.to_thread(
                 call_control, self.cluster.directory / CONTROL_SOCKET, "list"
@@ -251,7 +264,9 @@ class Load:
             await asyncio.sleep(0.5)
 
 
-async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tally]":
+async def start_flooder(
+    directory: Path, kind: str, seconds: float
+) -> "asyncio.Task[ConnectionStats]":
     """Start the flooding process and wait until it runs. Return a task whose result is
     that process's connection statistics.
     """
@@ -264,11 +279,11 @@ async def flood(directory: Path, kind: str, seconds: float) -> "asyncio.Task[Tal
     assert process.stdout is not None, "asked for above"
     await process.stdout.readline()
 
-    async def told() -> Tally:
+    async def read_stats() -> ConnectionStats:
         output, _ = await process.communicate()
-        return Tally(**json.loads(output))
+        return ConnectionStats(**json.loads(output))
 
-    return asyncio.create_task(told())
+    return asyncio.create_task(read_stats())
 
 
 def _lower_priority() -> None:
@@ -290,47 +305,47 @@ def _lower_priority() -> None:
             Path("/proc/self/autogroup").write_text(str(LOWEST_PRIORITY))
 
 
-async def measure(load: Load, kind: str, seconds: float) -> Row:
+async def measure(load: TransferLoad, kind: str, seconds: float) -> FloodResult:
     """Measure the load without the flood, then with it."""
     directory = load.cluster.directory
     if FLOODS[kind].key == "validator":
-        await load.without_last()
-    before = await load.stretch(seconds)
-    telling = await flood(directory, kind, seconds + 2 * SETTLING_S)
-    during = await load.stretch(seconds)
-    row = Row(kind, before, during, await telling)
+        await load.prepare_validator_flood()
+    before = await load.measure_period(seconds)
+    flooding = await start_flooder(directory, kind, seconds + 2 * SETTLING_S)
+    during = await load.measure_period(seconds)
+    row = FloodResult(kind, before, during, await flooding)
     await asyncio.sleep(SETTLING_S)
     return row
 
 
-async def run(directory: Path, seconds: float, kinds: list[str]) -> list[Row]:
+async def run(directory: Path, seconds: float, kinds: list[str]) -> list[FloodResult]:
     """Run the floods in sequence, and print each row as soon as it is measured."""
     await asyncio.to_thread(chandlery, "init", *init_arguments(directory, 4, CHAIN_ID))
-    _make_flooders(directory, kinds)
+    _create_flooder_keys(directory, kinds)
     cluster = await asyncio.to_thread(Cluster, directory, 4, CHAIN_ID)
     rows = []
     try:
-        async with connected(cluster.urls) as client:
-            load = Load(cluster, client)
-            await load.stretch(3)
+        async with connect(cluster.urls) as client:
+            load = TransferLoad(cluster, client)
+            await load.measure_period(3)
             # Exempt the existing objects from garbage collection. Otherwise 50 ms
             # collection pauses in this process would be measured as latency.
             gc.freeze()
             print(HEADER, flush=True)
             for kind in kinds:
                 rows.append(await measure(load, kind, seconds))
-                print(rows[-1].line(), flush=True)
+                print(rows[-1].format_row(), flush=True)
     finally:
         await asyncio.to_thread(cluster.down)
     return rows
 
 
-def run_all(folder: Path, seconds: float, kinds: list[str]) -> list[Row]:
+def run_all(folder: Path, seconds: float, kinds: list[str]) -> list[FloodResult]:
     """Run these floods against a new network in the folder."""
     return asyncio.run(run(folder / "net", seconds, kinds))
 
 
-def _make_flooders(directory: Path, kinds: list[str]) -> None:
+def _create_flooder_keys(directory: Path, kinds: list[str]) -> None:
     """Create separate keys for each flood. Nodes ban a key that floods them, so a
     reused key would be rejected in the next flood.
     """
@@ -354,14 +369,14 @@ def main(words: list[str]) -> int:
         "seconds", type=float, nargs="?", default=12.0, help="seconds per measurement"
     )
     parser.add_argument("words", nargs="*", default=[""], help="select floods by name")
-    asked = parser.parse_args(words)
-    seconds = asked.seconds
-    kinds = [kind for kind in FLOODS if any(word in kind for word in asked.words)]
+    arguments = parser.parse_args(words)
+    seconds = arguments.seconds
+    kinds = [kind for kind in FLOODS if any(word in kind for word in arguments.words)]
     if not kinds:
         parser.error(f"no flood matches; choose from: {', '.join(FLOODS)}")
     with tempfile.TemporaryDirectory(prefix="flood-") as folder:
-        found = complaints(run_all(Path(folder), seconds, kinds))
-    print(*(f"! {complaint}" for complaint in found or ["all checks passed"]), sep="\n")
+        found = violations(run_all(Path(folder), seconds, kinds))
+    print(*(f"! {violation}" for violation in found or ["all checks passed"]), sep="\n")
     return int(bool(found))
 
 

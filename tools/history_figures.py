@@ -27,7 +27,7 @@ from typing import Any
 
 import psutil
 
-from chandlery.bench.clients.nodes import RpcRefusal, connected
+from chandlery.bench.clients.nodes import RpcRefusal
 from chandlery.common.jsonrpc import NoAnswer
 from chandlery.common.ports import free_ports
 from chandlery.node.chain.genesis import (
@@ -39,8 +39,9 @@ from chandlery.node.config import load_config
 from chandlery.node.networks.founding import create_node, own_line, settle
 from chandlery.node.storage.keystore import load_node_key
 from tools.chain_writer import ChainWriter
+from tools.client import connect
 from tools.cluster import CHANDLERY, Process, call, chandlery, launch, stop
-from tools.engine_figures import CHAIN_ID, ORDERS, Orders
+from tools.sample_orders import CHAIN_ID, ORDERS, Orders
 
 BLOCK_ORDERS = 100
 QUERIES = 400
@@ -82,7 +83,7 @@ def write_chain(directory: Path, count: int) -> None:
                 print(f"wrote {orders.made:,} of {count:,} orders", file=sys.stderr)
 
 
-class Running:
+class NodeProcess:
     """A running node process, with access to its JSON-RPC URL and its CPU time."""
 
     def __init__(self, directory: Path, process: Process) -> None:
@@ -128,18 +129,18 @@ class Running:
 
 
 @contextmanager
-def running(directory: Path, *words: object) -> Iterator[Running]:
+def running(directory: Path, *words: object) -> Iterator[NodeProcess]:
     """Run a node for the duration of the `with` block. `words` are the arguments for
     `chandlery`, by default `start DIRECTORY`.
     """
     process = launch(directory, [*CHANDLERY, *(words or ("start", directory))])
     try:
-        yield Running(directory, process)
+        yield NodeProcess(directory, process)
     finally:
         stop([process])
 
 
-def read_costs(node: Running, blocks: int) -> tuple[float, float]:
+def read_costs(node: NodeProcess, blocks: int) -> tuple[float, float]:
     """Measure the node's CPU seconds per query for two kinds of historical query.
 
     The first result is for an old order's logs, and the second is for an old account
@@ -161,7 +162,7 @@ def read_costs(node: Running, blocks: int) -> tuple[float, float]:
     return (between - began) / QUERIES, (node.cpu_s() - between) / QUERIES
 
 
-def join_cost(source: Running, height: int, *words: object) -> float:
+def join_cost(source: NodeProcess, height: int, *words: object) -> float:
     """Return the CPU seconds that a new node needs to sync from `source` and index the
     blocks up to `height`.
     """
@@ -175,7 +176,7 @@ def join_cost(source: Running, height: int, *words: object) -> float:
         return node.cpu_s()
 
 
-def index_share(node: Running, count: int) -> float:
+def index_share(node: NodeProcess, count: int) -> float:
     """Send `LIVE_ORDERS` more orders, and return the fraction of the node's CPU time
     that went into writing the log index.
     """
@@ -201,7 +202,7 @@ def _batch(url: str, method: str, calls: Sequence[Sequence[object]]) -> list[Any
     """
 
     async def send() -> list[Any]:
-        async with connected([url]) as nodes:
+        async with connect([url]) as nodes:
             return await nodes.batch(0, [(method, tuple(params)) for params in calls])
 
     results = asyncio.run(send())
@@ -231,7 +232,7 @@ def measure(folder: Path, small: int, steps: Sequence[str]) -> None:
             _measure_long_chain(node, large, steps)
 
 
-def _measure_long_chain(node: Running, count: int, steps: Sequence[str]) -> None:
+def _measure_long_chain(node: NodeProcess, count: int, steps: Sequence[str]) -> None:
     height = count // BLOCK_ORDERS
     node.wait_until_indexed(height)
     if "replay" in steps:

@@ -10,7 +10,7 @@ VISITS in `--times`. A last run reaches the highest multiple by adding only read
 sessions to VISITS. Each run starts a fresh deployment and takes about a minute.
 
 The tool fails if an accepted order is missing afterwards, if a chain produces no block
-for SILENCE_MAX_S seconds, or if a component uses over GROWTH_MAX_MIB more memory than
+for BLOCK_GAP_MAX_S seconds, or if a component uses over GROWTH_MAX_MIB more memory than
 in the first run. Throughput and latency are printed relative to the first run, but
 never cause a failure.
 
@@ -51,7 +51,7 @@ from chandlery.bench.targets.launch import Launcher, Running
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import Scenario, SessionKind, trial_scenario
 
-SILENCE_MAX_S = 5.0
+BLOCK_GAP_MAX_S = 5.0
 """Longest allowed time between blocks. At the default settings, a longer gap means that
 a block took more than two consensus rounds, or that a periodic empty block was missed.
 """
@@ -64,25 +64,25 @@ LATE_MAX_S = 1.0
 """Maximum seconds by which the load generator may start a client session late. A
 session that starts later does not count as delivered load.
 """
-CAME_MIN = 0.99
+DELIVERED_MIN = 0.99
 MEMBERS = "cgroup.procs"
-HEAD = (
+HEADER = (
     f"{'load':<18}visits/s  came  orders/s  kept  p50 ms  ratio  no block for  lost"
     "   MiB  cores: shop, load"
 )
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class LoadResult:
     """The results at one load level, excluding the warm-up period."""
 
     name: str
-    visits_per_s: float
-    came: float
+    session_rate: float
+    delivered: float
     """The fraction of the planned sessions that started on time."""
     orders_per_s: float
-    wait_ms_p50: float
-    silence_s: float | None
+    latency_ms_p50: float
+    block_gap_s: float | None
     """The longest time without a new block, or None for a centralized shop."""
     lost: int
     """The number of accepted or acknowledged orders that are missing."""
@@ -92,8 +92,8 @@ class Row:
     """The resident memory of the largest component."""
 
 
-def loads(
-    target: str, visits_per_s: float, times: Sequence[float], seconds: float
+def load_scenarios(
+    target: str, session_rate: float, times: Sequence[float], seconds: float
 ) -> dict[str, Scenario]:
     """Return a benchmark scenario for each load level, by name.
 
@@ -101,19 +101,19 @@ def loads(
     other scenarios, which overload the deployment.
     """
     standard = load_scenario(find_scenario("standard"))
-    usual = replace(standard, phases=replace(standard.phases, baseline_s=seconds))
+    baseline = replace(standard, phases=replace(standard.phases, baseline_s=seconds))
     found = {
-        f"{by:g} times": trial_scenario(usual, target, by * visits_per_s, False)
+        f"{by:g} times": trial_scenario(baseline, target, by * session_rate, False)
         for by in (1, *sorted(times))
     }
     most = max(times)
-    weight = (most - 1) * sum(kind.weight for kind in usual.sessions)
-    kinds = (*usual.sessions, SessionKind("reader", weight, ("browse", "browse")))
+    weight = (most - 1) * sum(kind.weight for kind in baseline.sessions)
+    kinds = (*baseline.sessions, SessionKind("reader", weight, ("browse", "browse")))
     crowd = replace(found[f"{most:g} times"], sessions=kinds)
     return {**found, f"{most:g} times, readers": crowd}
 
 
-async def confine(running: Running, cgroup: Path) -> None:
+async def move_to_cgroup(running: Running, cgroup: Path) -> None:
     """Move all processes of a deployment into a cgroup. Child processes that start
     later inherit the cgroup.
     """
@@ -129,7 +129,7 @@ async def confine(running: Running, cgroup: Path) -> None:
 
 
 @asynccontextmanager
-async def started(
+async def deployment(
     target: str,
     scenario: Scenario,
     folder: Path,
@@ -144,7 +144,7 @@ async def started(
         running = await launcher.start()
         await give_past(running, scenario, terminal)
         if cgroup is not None:
-            await confine(running, cgroup)
+            await move_to_cgroup(running, cgroup)
         yield running
     finally:
         await launcher.stop()
@@ -158,11 +158,11 @@ async def measure(
     cgroup: Path | None = None,
 ) -> None:
     """Run one trial and leave its samples in `folder`."""
-    async with started(target, scenario, folder, terminal, cgroup) as running:
+    async with deployment(target, scenario, folder, terminal, cgroup) as running:
         await run_trial(TrialPlan(scenario, scenario.seed, running, folder, terminal))
 
 
-async def highest_rate(
+async def find_max_rate(
     target: str,
     scenario: Scenario,
     folder: Path,
@@ -173,7 +173,7 @@ async def highest_rate(
     per second, or None if no rate was sustained.
     """
     probes: list[ProbeResult] = []
-    async with started(target, scenario, folder, terminal, cgroup) as running:
+    async with deployment(target, scenario, folder, terminal, cgroup) as running:
         while rate := rate_after(scenario, probes):
             number = len(probes) + 1
             place = folder / f"probe-{number}"
@@ -184,10 +184,12 @@ async def highest_rate(
     return knee_of(settled_rates(probes))
 
 
-def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
+def summarize_trial(name: str, raw: RawTrial, scenario: Scenario) -> LoadResult:
     """Compute one table row from a trial's samples."""
     result, load = analyse_trial(raw, scenario, 1), raw.facts["load"]
-    came = sum(not r.step and r.lag_ns <= LATE_MAX_S * NS_PER_S for r in raw.records)
+    delivered = sum(
+        not r.step and r.lag_ns <= LATE_MAX_S * NS_PER_S for r in raw.records
+    )
     accepted = {
         r.reference
         for r in raw.records
@@ -195,23 +197,24 @@ def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
         if r.accepted_ns is not None or r.outcome == "ok"
     }
     there = {order.reference for order in raw.audit.orders} if raw.audit else accepted
-    silence_s = None
+    block_gap_s = None
     if result.blocks is not None:
         first_s, last_s = scenario.phases.warmup_s, scenario.phases.load_s
         seen_s = [first_s, *(s for s in result.blocks.final_s if s > first_s), last_s]
-        silence_s = max(later - earlier for earlier, later in pairwise(seen_s))
+        block_gap_s = max(later - earlier for earlier, later in pairwise(seen_s))
     resident = (
         one.get("rss_bytes") or 0
         for look in raw.components
         for one in look["components"]
     )
-    return Row(
+    return LoadResult(
         name=name,
-        visits_per_s=scenario.arrivals[0].sessions_per_s,
-        came=came / (load["sessions"] + load["dropped"]),
+        session_rate=scenario.arrivals[0].sessions_per_s,
+        delivered=delivered / (load["sessions"] + load["dropped"]),
         orders_per_s=result.goodput_orders_per_s,
-        wait_ms_p50=result.operations["place_order"].distribution.quantile_ms(0.5) or 0,
-        silence_s=silence_s,
+        latency_ms_p50=result.operations["place_order"].distribution.quantile_ms(0.5)
+        or 0,
+        block_gap_s=block_gap_s,
         lost=len(accepted - there),
         failed_checks=tuple(c.name for c in result.checks if c.passed is False),
         cores=(result.busy.target_cores or 0, result.busy.generator_cores or 0),
@@ -219,42 +222,45 @@ def row_of(name: str, raw: RawTrial, scenario: Scenario) -> Row:
     )
 
 
-def kept(row: Row, usual: Row) -> float:
+def throughput_ratio(row: LoadResult, baseline: LoadResult) -> float:
     """Return the throughput at one load level as a fraction of the throughput without
     overload.
     """
-    return row.orders_per_s / usual.orders_per_s if usual.orders_per_s else 0.0
+    return row.orders_per_s / baseline.orders_per_s if baseline.orders_per_s else 0.0
 
 
-def line(row: Row, usual: Row) -> str:
-    """Format a row to match the columns of HEAD."""
-    silence = "" if row.silence_s is None else f"{row.silence_s:.2f} s"
-    ratio = row.wait_ms_p50 / usual.wait_ms_p50 if usual.wait_ms_p50 else 0.0
+def line(row: LoadResult, baseline: LoadResult) -> str:
+    """Format a row to match the columns of HEADER."""
+    silence = "" if row.block_gap_s is None else f"{row.block_gap_s:.2f} s"
+    ratio = (
+        row.latency_ms_p50 / baseline.latency_ms_p50 if baseline.latency_ms_p50 else 0.0
+    )
     return (
-        f"{row.name:<18}{row.visits_per_s:8.0f}{row.came:6.0%}{row.orders_per_s:10.0f}"
-        f"{kept(row, usual):6.2f}{row.wait_ms_p50:8.0f}{ratio:7.2f}{silence:>14}"
+        f"{row.name:<18}{row.session_rate:8.0f}{row.delivered:6.0%}{row.orders_per_s:10.0f}"
+        f"{throughput_ratio(row, baseline):6.2f}"
+        f"{row.latency_ms_p50:8.0f}{ratio:7.2f}{silence:>14}"
         f"{row.lost:6}{row.peak_mib:6.0f}{row.cores[0]:13.2f}{row.cores[1]:6.2f}"
     )
 
 
-def complaints(row: Row, usual: Row) -> Iterator[str]:
+def violations(row: LoadResult, baseline: LoadResult) -> Iterator[str]:
     """Yield a message for each check that failed at one load level."""
-    if row.peak_mib - usual.peak_mib > GROWTH_MAX_MIB:
-        yield f"a component grew by {row.peak_mib - usual.peak_mib:.0f} MiB"
-    if row.silence_s is not None and row.silence_s > SILENCE_MAX_S:
-        yield f"no block was seen for {row.silence_s:.2f} s"
+    if row.peak_mib - baseline.peak_mib > GROWTH_MAX_MIB:
+        yield f"a component grew by {row.peak_mib - baseline.peak_mib:.0f} MiB"
+    if row.block_gap_s is not None and row.block_gap_s > BLOCK_GAP_MAX_S:
+        yield f"no block was seen for {row.block_gap_s:.2f} s"
     if row.lost:
         yield f"{row.lost:,} orders were accepted and are not there"
     for check in row.failed_checks:
         yield f"a check failed: {check}"
 
 
-def searched(target: str, folder: Path, cgroup: Path | None) -> float:
+def max_rate_or_exit(target: str, folder: Path, cgroup: Path | None) -> float:
     """Find the target's maximum sustained sessions/s, or exit if there is none."""
     terminal, scenario = Terminal(), load_scenario(find_scenario("standard"))
     terminal.prefix = "the highest rate: "
     folder.mkdir(parents=True)
-    found = run_loop(highest_rate(target, scenario, folder, terminal, cgroup))
+    found = run_loop(find_max_rate(target, scenario, folder, terminal, cgroup))
     return found or sys.exit(f"{target} sustains no rate that was tried")
 
 
@@ -270,14 +276,15 @@ def main(
         folder = out / f"load-{number}"
         folder.mkdir(parents=True)
         run_loop(measure(target, scenario, folder, terminal, cgroup))
-        rows.append(row_of(name, read_trial(folder), scenario))
+        rows.append(summarize_trial(name, read_trial(folder), scenario))
         terminal.say(f"{rows[-1].orders_per_s:.0f} orders/s")
-    found = [f"{row.name}: {why}" for row in rows for why in complaints(row, rows[0])]
-    print(HEAD, *(line(row, rows[0]) for row in rows), sep="\n")
+    found = [f"{row.name}: {why}" for row in rows for why in violations(row, rows[0])]
+    print(HEADER, *(line(row, rows[0]) for row in rows), sep="\n")
     for row in rows:
-        if row.came < CAME_MIN:
+        if row.delivered < DELIVERED_MIN:
             print(
-                f"{row.name}: the generator delivered only {row.came:.1%} of the load"
+                f"{row.name}: the generator delivered only {row.delivered:.1%} "
+                "of the load"
             )
     print("\n".join(found) or "the target withstood every load")
     return int(bool(found))
@@ -291,16 +298,22 @@ if __name__ == "__main__":
     parser.add_argument("--seconds", type=float, default=30)
     parser.add_argument("--out", type=Path, help="a new folder that keeps the samples")
     parser.add_argument("--cgroup", type=Path, metavar="FOLDER", help="for the target")
-    asked = parser.parse_args()
-    if asked.cgroup is not None and not os.access(asked.cgroup / MEMBERS, os.W_OK):
-        parser.error(f"--cgroup: {asked.cgroup} is not a writable cgroup")
-    given = [] if asked.visits is None else [asked.visits]
-    if min(*given, asked.seconds, min(asked.times) - 1) <= 0:
+    arguments = parser.parse_args()
+    if arguments.cgroup is not None and not os.access(
+        arguments.cgroup / MEMBERS, os.W_OK
+    ):
+        parser.error(f"--cgroup: {arguments.cgroup} is not a writable cgroup")
+    given = [] if arguments.visits is None else [arguments.visits]
+    if min(*given, arguments.seconds, min(arguments.times) - 1) <= 0:
         parser.error("VISITS and --seconds are above 0, --times above 1")
-    if asked.out is not None and asked.out.exists():
-        parser.error(f"--out: {asked.out} is there already")
+    if arguments.out is not None and arguments.out.exists():
+        parser.error(f"--out: {arguments.out} is there already")
     with tempfile.TemporaryDirectory(prefix="overload-") as temporary:
-        out = asked.out or Path(temporary)
-        visits = asked.visits or searched(asked.target, out / "knee", asked.cgroup)
-        chosen = loads(asked.target, visits, asked.times, asked.seconds)
-        sys.exit(main(asked.target, chosen, out, asked.cgroup))
+        out = arguments.out or Path(temporary)
+        visits = arguments.visits or max_rate_or_exit(
+            arguments.target, out / "knee", arguments.cgroup
+        )
+        chosen = load_scenarios(
+            arguments.target, visits, arguments.times, arguments.seconds
+        )
+        sys.exit(main(arguments.target, chosen, out, arguments.cgroup))

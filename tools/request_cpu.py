@@ -29,13 +29,13 @@ import uvloop
 
 from chandlery.bench.commands.sustained.resources import threads_of
 from chandlery.node.chain.genesis import ConsensusConfig
-from tools.cpu_parts import plain_node, running, with_chandlery
+from tools.cpu_parts import python_argument, running, start_plain_node
 
 HOST = "127.0.0.1"
 CONNECTIONS = 64
 ROUNDS = 50
 ANSWER_S = 30.0
-QUESTION = b'{"jsonrpc":"2.0","id":%d,"method":"eth_chainId","params":[]}'
+REQUEST_BODY = b'{"jsonrpc":"2.0","id":%d,"method":"eth_chainId","params":[]}'
 BODY = b"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
 REQUEST = b"POST / HTTP/1.1\r\nHost: localhost\r\n" + BODY
 RESPONSE = b"HTTP/1.1 200 OK\r\n" + BODY
@@ -46,7 +46,7 @@ share.
 """
 
 
-class Bare(asyncio.Protocol):
+class MinimalHttpServer(asyncio.Protocol):
     """A minimal HTTP server that returns the same result for every request."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -64,7 +64,7 @@ class Bare(asyncio.Protocol):
 
 async def serve_bare() -> None:
     """Print the listening port, and serve until the process is terminated."""
-    server = await asyncio.get_running_loop().create_server(Bare, HOST, 0)
+    server = await asyncio.get_running_loop().create_server(MinimalHttpServer, HOST, 0)
     print(server.sockets[0].getsockname()[1], flush=True)
     await server.serve_forever()
 
@@ -97,10 +97,10 @@ def bare_server() -> Iterator[Server]:
             process.terminate()
 
 
-def ask(clients: list[socket.socket], ids: Iterator[int]) -> None:
+def send_requests(clients: list[socket.socket], ids: Iterator[int]) -> None:
     """Send one request on each connection. Raises ConnectionError if any fails."""
     for client in clients:
-        body = QUESTION % next(ids)
+        body = REQUEST_BODY % next(ids)
         client.sendall(REQUEST % (len(body), body))
     for client in clients:
         answer = b""
@@ -130,7 +130,7 @@ def costs_us(servers: Mapping[str, Server], requests: int) -> dict[str, float]:
             for name, server in servers.items():
                 before_s = server.cpu_s
                 for _ in range(ROUNDS):
-                    ask(clients[name], ids)
+                    send_requests(clients[name], ids)
                 used_s[name] += server.cpu_s - before_s if turn else 0.0
     asked = turns * ROUNDS * CONNECTIONS
     return {name: 1e6 * cpu_s / asked for name, cpu_s in used_s.items()}
@@ -145,7 +145,7 @@ def measure(directory: Path, requests: int, python: str | None = None) -> list[s
         running(
             directory,
             ConsensusConfig(),
-            lambda place: plain_node(place, next(pythons), UNLIMITED),
+            lambda place: start_plain_node(place, next(pythons), UNLIMITED),
         ) as network,
     ):
         servers = {BARE: bare}
@@ -169,7 +169,7 @@ if __name__ == "__main__":
     )
     parser.add_argument(
         "--python",
-        type=with_chandlery,
+        type=python_argument,
         metavar="PROGRAM",
         help="compare with nodes that run under this other Python",
     )

@@ -9,12 +9,14 @@ night covers a month's worth of blocks. The tool prints each node's growth per m
 blocks, with the standard error.
 
 By default, the nodes are killed and restarted in turn over HOURS. The test fails if
-memory grows by more than MOST_MEMORY_MB per million blocks. Memory growth is fitted
-within each process's lifetime, after WARM_UP_BLOCKS, because caches are still filling
-before that. A run that is too short for this fit reports only disk growth, and fails.
+memory grows by more than MAX_MEMORY_SLOPE_MB per million blocks. Memory growth is
+fitted within each process's lifetime, after WARM_UP_BLOCKS, because caches are still
+filling before that. A run that is too short for this fit reports only disk growth, and
+fails.
 
 With `--blocks`, no node is killed and HOURS is only a time limit. The test fails if a
-node's memory grows by more than MOST_GAINED_MB after the first tenth of the blocks.
+node's memory grows by more than MAX_MEMORY_GROWTH_MB after the first tenth of the
+blocks.
 """
 
 import argparse
@@ -39,9 +41,9 @@ from tools.cluster import Cluster
 ACCELERATED = ConsensusConfig(
     empty_block_period_ms=1, min_block_interval_ms=1, gathering_ms=0
 )
-MOST_MEMORY_MB = 100.0
+MAX_MEMORY_SLOPE_MB = 100.0
 """Maximum memory growth per million blocks, which is 100 bytes per block."""
-MOST_GAINED_MB = 10.0
+MAX_MEMORY_GROWTH_MB = 10.0
 SAMPLES = 400
 FAULTS = 12
 DOWN_S = 10.0
@@ -84,16 +86,16 @@ class Slope:
         return f"{self.value:,.1f} ± {self.error:,.1f}"
 
 
-def slope_of(lives: Iterable[Sequence[tuple[float, float]]]) -> Slope:
+def fit_slope(series: Iterable[Sequence[tuple[float, float]]]) -> Slope:
     """Return the least-squares slope of resource use against block height.
 
-    Each item of `lives` holds the (height, value) points of one process. All processes
+    Each item of `series` holds the (height, value) points of one process. All processes
     share the slope, but each has its own intercept, because a restart resets resources
     such as memory.
     """
     xx = xy = yy = 0.0
     freedom = -1
-    for points in lives:
+    for points in series:
         if len(points) < 2:
             continue
         mean_x = sum(x for x, _ in points) / len(points)
@@ -108,37 +110,41 @@ def slope_of(lives: Iterable[Sequence[tuple[float, float]]]) -> Slope:
     return Slope(xy / xx * MILLION, sqrt(rest / freedom / xx) * MILLION)
 
 
-def slopes_of(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
+def fit_slopes(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
     """Return the growth of each kind of resource, keyed by node and then by kind."""
     nodes: dict[str, list[Sample]] = defaultdict(list)
     for sample in samples:
         nodes[sample.node].append(sample)
     return {
         name: {
-            kind: slope_of(_lives(seen, at, is_of_process=kind in ("memory", "files")))
+            kind: fit_slope(
+                _group_by_process(
+                    seen, at, resets_on_restart=kind in ("memory", "files")
+                )
+            )
             for at, kind in enumerate(KINDS)
         }
         for name, seen in nodes.items()
     }
 
 
-def _lives(
-    samples: Sequence[Sample], at: int, is_of_process: bool
+def _group_by_process(
+    samples: Sequence[Sample], at: int, resets_on_restart: bool
 ) -> list[list[tuple[float, float]]]:
     """Group a node's (block height, resource use) samples for a linear regression.
 
-    If `is_of_process` is true, each restart of the node begins a new group, and the
+    If `resets_on_restart` is true, each restart of the node begins a new group, and the
     warm-up samples after each start are dropped. Otherwise all samples form one group.
     """
-    lives: dict[int, list[tuple[float, float]]] = defaultdict(list)
+    series: dict[int, list[tuple[float, float]]] = defaultdict(list)
     for sample in samples:
-        life = sample.pid if is_of_process else 0
-        lives[life].append((sample.height, sample.values[at]))
-    if not is_of_process:
-        return list(lives.values())
+        life = sample.pid if resets_on_restart else 0
+        series[life].append((sample.height, sample.values[at]))
+    if not resets_on_restart:
+        return list(series.values())
     return [
         [(height, value) for height, value in points if height >= warm]
-        for points in lives.values()
+        for points in series.values()
         for warm in [points[0][0] + WARM_UP_BLOCKS]
     ]
 
@@ -149,13 +155,13 @@ def leaks(slopes: dict[str, dict[str, Slope]]) -> list[str]:
     """
     return [
         f"{name}: a million blocks add {found['memory']} MB of memory, at most "
-        f"{MOST_MEMORY_MB:g} are allowed"
+        f"{MAX_MEMORY_SLOPE_MB:g} are allowed"
         for name, found in slopes.items()
-        if found["memory"].value - 2 * found["memory"].error > MOST_MEMORY_MB
+        if found["memory"].value - 2 * found["memory"].error > MAX_MEMORY_SLOPE_MB
     ]
 
 
-def unproven(slopes: dict[str, dict[str, Slope]]) -> list[str]:
+def inconclusive(slopes: dict[str, dict[str, Slope]]) -> list[str]:
     """Return a message for each node with too few samples to estimate memory growth."""
     return [
         f"{name}: no process ran for more than {WARM_UP_BLOCKS:,} blocks, so memory "
@@ -165,7 +171,7 @@ def unproven(slopes: dict[str, dict[str, Slope]]) -> list[str]:
     ]
 
 
-def look(cluster: Cluster, places: Sequence[NodePlace]) -> list[Sample]:
+def sample_nodes(cluster: Cluster, places: Sequence[NodePlace]) -> list[Sample]:
     """Take a sample of every running node."""
     pids, found = cluster.processes(), []
     for at, place in enumerate(places):
@@ -187,7 +193,7 @@ def look(cluster: Cluster, places: Sequence[NodePlace]) -> list[Sample]:
 
 
 @contextmanager
-def accelerated(directory: Path) -> Iterator[tuple[Cluster, list[NodePlace]]]:
+def accelerated_network(directory: Path) -> Iterator[tuple[Cluster, list[NodePlace]]]:
     """Run a new network that produces empty blocks as fast as it can."""
     plan = NetworkPlan(rpc_port=0, p2p_port=0, accounts=1, consensus=ACCELERATED)
     places = create_network(directory, plan)
@@ -201,10 +207,10 @@ def accelerated(directory: Path) -> Iterator[tuple[Cluster, list[NodePlace]]]:
 async def soak(directory: Path, seconds: float) -> list[Sample]:
     """Run the network for `seconds` with periodic restarts, and return the samples."""
     samples: list[Sample] = []
-    with accelerated(directory) as (cluster, places):
+    with accelerated_network(directory) as (cluster, places):
         began, faults = time.monotonic(), 0
         while (passed := time.monotonic() - began) < seconds:
-            samples += look(cluster, places)
+            samples += sample_nodes(cluster, places)
             if passed > (faults + 1) * seconds / (FAULTS + 1):
                 name = places[faults % len(places)].name
                 cluster.fault("kill", name)
@@ -216,16 +222,18 @@ async def soak(directory: Path, seconds: float) -> list[Sample]:
     return samples
 
 
-async def count_blocks(directory: Path, seconds: float, blocks: int) -> list[Sample]:
+async def soak_until_height(
+    directory: Path, seconds: float, blocks: int
+) -> list[Sample]:
     """Run the network until it reaches the height `blocks` or the time limit `seconds`,
     and return the samples.
     """
     samples: list[Sample] = []
-    with accelerated(directory) as (cluster, places):
+    with accelerated_network(directory) as (cluster, places):
         began, told, height = time.monotonic(), 0, 0
         while height < blocks and (passed := time.monotonic() - began) < seconds:
             await asyncio.sleep(PAUSE_S)
-            seen = look(cluster, places)
+            seen = sample_nodes(cluster, places)
             samples += seen
             height = min(sample.height for sample in seen)
             if height * PROGRESS_LINES // blocks > told:
@@ -238,7 +246,7 @@ async def count_blocks(directory: Path, seconds: float, blocks: int) -> list[Sam
     return samples
 
 
-def gains(samples: Sequence[Sample], blocks: int) -> dict[str, float]:
+def memory_growth(samples: Sequence[Sample], blocks: int) -> dict[str, float]:
     """Return each node's memory growth in MB, from a tenth of the way through the run
     to its end.
     """
@@ -254,19 +262,19 @@ def gains(samples: Sequence[Sample], blocks: int) -> dict[str, float]:
     }
 
 
-def growths(found: dict[str, float]) -> list[str]:
-    """Return a message for each node whose memory grew by more than MOST_GAINED_MB."""
+def growth_violations(found: dict[str, float]) -> list[str]:
+    """Return a message for each node that grew by more than MAX_MEMORY_GROWTH_MB."""
     return [
         f"{name} gained {gained:.1f} MB of memory since the first tenth of the blocks, "
-        f"at most {MOST_GAINED_MB:g} are allowed"
+        f"at most {MAX_MEMORY_GROWTH_MB:g} are allowed"
         for name, gained in found.items()
-        if gained > MOST_GAINED_MB
+        if gained > MAX_MEMORY_GROWTH_MB
     ]
 
 
 def report(samples: Sequence[Sample]) -> dict[str, dict[str, Slope]]:
     """Print the growth per million blocks, and return the slopes."""
-    slopes = slopes_of(samples)
+    slopes = fit_slopes(samples)
     blocks = max(sample.height for sample in samples)
     print(f"{blocks:,} blocks; growth per million blocks, in MB and open files:")
     for name, found in slopes.items():
@@ -280,15 +288,15 @@ def main(hours: float, directory: Path, blocks: int = 0) -> int:
     if not blocks:
         samples = asyncio.run(soak(directory, hours * 3_600))
         slopes = report(samples)
-        found = leaks(slopes) + unproven(slopes)
+        found = leaks(slopes) + inconclusive(slopes)
     else:
-        samples = asyncio.run(count_blocks(directory, hours * 3_600, blocks))
+        samples = asyncio.run(soak_until_height(directory, hours * 3_600, blocks))
         report(samples)
         made = max(sample.height for sample in samples)
-        gained = gains(samples, min(made, blocks))
+        gained = memory_growth(samples, min(made, blocks))
         shown = ", ".join(f"{name} {mb:.1f} MB" for name, mb in gained.items())
         print(f"memory gained since the first tenth: {shown}")
-        found = growths(gained)
+        found = growth_violations(gained)
         if made < blocks:
             found.append(f"time was up at block {made:,} of {blocks:,}")
     print("\n".join(found) or "memory is stable")

@@ -26,38 +26,40 @@ RECORDING, PICTURE = DOCS / "story.html", DOCS / "story.webp"
 SIZE = {"width": 1920, "height": 1080, "deviceScaleFactor": 1, "mobile": False}
 SHOWN = {"x": 0, "y": 0, "width": 1920, "height": 1080, "scale": 2 / 3}
 ADDRESS = re.compile(r"http://127\.0\.0\.1:\d+/")
-PATIENCE_S = 180.0
-CALM_S = 4.0
+TIMEOUT_S = 180.0
+PAUSE_S = 4.0
 """Seconds to keep recording before and after each of the presenter's actions."""
-REMEDIES = {"kill": "restart", "cut": "join"}
+UNDO_ACTIONS = {"kill": "restart", "cut": "join"}
 
 
-class Teller:
+class Presenter:
     """A client that plays through all chapters as a presenter would."""
 
     def __init__(self, url: str) -> None:
         self._url = url
-        self._events = urlopen(f"{url}events", timeout=PATIENCE_S)
+        self._events = urlopen(f"{url}events", timeout=TIMEOUT_S)
         self.book = json.load(urlopen(f"{url}book.json"))
 
-    def tell(self) -> None:
+    def play(self) -> None:
         """Play every chapter, including the optional ones, and perform each chapter's
         experiments.
         """
         for number, chapter in enumerate(self.book["chapter"]):
             print(f"recording {chapter['name']}", flush=True)
-            self._ask({"chapter": number})
-            self._until(lambda state, n=number: state["at"] == n and _sells(state))
+            self._send_action({"chapter": number})
+            self._wait_for(
+                lambda state, n=number: state["at"] == n and _is_selling(state)
+            )
             if chapter is not self.book["chapter"][-1]:
                 # Wait until the next chapter's shop has started in the background. Its
                 # startup would otherwise slow down the current shop during the
                 # experiments.
-                self._until(lambda state: state["is_next_ready"])
-            self._watch(CALM_S)
+                self._wait_for(lambda state: state["is_next_ready"])
+            self._record_for(PAUSE_S)
             for trial in chapter["trial"]:
-                self._try(trial)
+                self._run_experiment(trial)
 
-    def _try(self, trial: dict[str, Any]) -> None:
+    def _run_experiment(self, trial: dict[str, Any]) -> None:
         """Perform one experiment of a chapter, such as killing a server, and then undo
         it.
 
@@ -66,54 +68,58 @@ class Teller:
         then.
         """
         number, parts = trial["shop"], [*trial["also"], trial["part"]]
-        remedy = REMEDIES.get(trial["action"])
+        remedy = UNDO_ACTIONS.get(trial["action"])
 
         def shop_until(wanted: Callable[[dict[str, Any]], Any]) -> Any:
-            return self._until(lambda state: wanted(state["shops"][number]))
+            return self._wait_for(lambda state: wanted(state["shops"][number]))
 
         if "primary" in parts:
             parts = [shop_until(_leader)]
         for part in parts:
-            event = self._ask({"shop": number, "part": part, "action": trial["action"]})
+            event = self._send_action(
+                {"shop": number, "part": part, "action": trial["action"]}
+            )
             shop_until(lambda shop, e=event: shop["event"] == e and shop["outcome"])  # type: ignore[misc]
         if trial["expect"] == "recovered":
             shop_until(lambda shop: shop["outcome"] != "closed")
-        self._watch(CALM_S)
+        self._record_for(PAUSE_S)
         shop_until(lambda shop: shop["outcome"])
         for part in reversed(parts) if remedy else ():
-            self._ask({"shop": number, "part": part, "action": remedy})
-            self._watch(CALM_S)
+            self._send_action({"shop": number, "part": part, "action": remedy})
+            self._record_for(PAUSE_S)
             shop_until(lambda shop: _is_settled(shop) and shop["counted"])
         outcome = shop_until(lambda shop: shop["outcome"])
         if outcome != trial["expect"]:
             print(f"  '{trial['do']}' ended as {outcome}, not as {trial['expect']}")
 
-    def _ask(self, wish: dict[str, Any]) -> int | None:
+    def _send_action(self, action: dict[str, Any]) -> int | None:
         """Send a presenter's action to the server. Return the sequence number of the
         resulting event, if any.
         """
-        with urlopen(Request(f"{self._url}act", json.dumps(wish).encode())) as answer:
+        with urlopen(Request(f"{self._url}act", json.dumps(action).encode())) as answer:
             event: int | None = json.load(answer).get("event")
         return event
 
-    def _watch(self, seconds: float) -> None:
+    def _record_for(self, seconds: float) -> None:
         end = time.monotonic() + seconds
-        self._until(lambda _: time.monotonic() > end)
+        self._wait_for(lambda _: time.monotonic() > end)
 
-    def _until(self, wanted: Any) -> Any:
+    def _wait_for(self, wanted: Any) -> Any:
         """Call the function `wanted` on each new state of the tour's page, and return
         its first truthy result.
         """
-        return wait_until(lambda: wanted(self._next()), "the story", PATIENCE_S, 0.0)
+        return wait_until(
+            lambda: wanted(self._next_state()), "the story", TIMEOUT_S, 0.0
+        )
 
-    def _next(self) -> dict[str, Any]:
+    def _next_state(self) -> dict[str, Any]:
         while not (line := self._events.readline()).startswith(b"data: "):
             pass
         state: dict[str, Any] = json.loads(line.removeprefix(b"data: "))
         return state
 
 
-def _sells(state: dict[str, Any]) -> bool:
+def _is_selling(state: dict[str, Any]) -> bool:
     shops = state.get("shops") or [{"sold": 0}]
     return all(shop.get("sold", 1) and shop.get("way", 1) for shop in shops)
 
@@ -137,7 +143,7 @@ def record() -> None:
         try:
             assert story.stderr is not None
             address = next(filter(None, map(ADDRESS.search, story.stderr)))
-            Teller(address[0]).tell()
+            Presenter(address[0]).play()
         finally:
             story.terminate()
             story.communicate()
@@ -156,9 +162,9 @@ def take_picture(browser: Chrome) -> None:
     browser.find_element(By.CSS_SELECTOR, ".guesses input").click()
     page.send_keys("k")
     why = (By.CSS_SELECTOR, ".acts button + button")
-    wait_until(lambda: browser.find_elements(*why), "the kill", PATIENCE_S)[0].click()
+    wait_until(lambda: browser.find_elements(*why), "the kill", TIMEOUT_S)[0].click()
     right = (By.CSS_SELECTOR, "label.right")
-    wait_until(lambda: browser.find_elements(*right), "the answer", PATIENCE_S)
+    wait_until(lambda: browser.find_elements(*right), "the answer", TIMEOUT_S)
     wanted = {"format": "webp", "quality": 70, "clip": SHOWN}
     shot = browser.execute_cdp_cmd("Page.captureScreenshot", wanted)
     PICTURE.write_bytes(base64.b64decode(shot["data"]))

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from tools import chaos, flood
-from tools.flooder import FLOODS, Tally
+from tools.flood_client import ConnectionStats
+from tools.flooder import FLOODS
 
 MINUTES = 2.0
 SECONDS = 6.0
@@ -18,7 +19,7 @@ async def test_kills_pauses_and_partitions_under_load_lose_nothing(
     tmp_path: Path,
 ) -> None:
     found = await chaos.run(tmp_path / "net", MINUTES)
-    assert found.complaints == [], found.lines()
+    assert found.violations == [], found.lines()
     assert set(found.recoveries) == {"killed", "paused", "in halves"}
 
 
@@ -31,25 +32,25 @@ def test_floods_cost_the_honest_little_and_the_flooder_its_connection(
     timing overhead.
     """
     rows = flood.run_all(tmp_path, SECONDS, list(FLOODS))
-    assert flood.complaints(rows) == [], [row.line() for row in rows]
+    assert flood.violations(rows) == [], [row.format_row() for row in rows]
 
 
-def row_of(kind: str, ratio: float, unanswered: int = 0) -> flood.Row:
-    before = flood.Measured(20, 0, {"node1": 100}, 1, 0)
+def row_of(kind: str, ratio: float, unanswered: int = 0) -> flood.FloodResult:
+    before = flood.LoadResult(20, 0, {"node1": 100}, 1, 0)
     during = replace(before, p99_ms=20 * ratio, unanswered=unanswered)
-    return flood.Row(kind, before, during, Tally(made=1))
+    return flood.FloodResult(kind, before, during, ConnectionStats(made=1))
 
 
 def test_latency_is_printed_and_fails_nothing() -> None:
     row = row_of("pings", 9)
-    assert flood.complaints([row]) == []
-    assert "9.00" in row.line()
-    assert len(row.line()) == len(flood.HEADER)
+    assert flood.violations([row]) == []
+    assert "9.00" in row.format_row()
+    assert len(row.format_row()) == len(flood.HEADER)
 
 
 def test_an_unanswered_transfer_and_grown_memory_fail() -> None:
     row = row_of("pings", 1, unanswered=3)
     grown = replace(row, during=replace(row.during, peak_mib={"node1": 1_000}))
-    lost, memory = flood.complaints([grown])
+    lost, memory = flood.violations([grown])
     assert "3 transfers unanswered" in lost
     assert "grew by 900 MiB" in memory

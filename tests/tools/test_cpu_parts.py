@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 
 from chandlery.node.primitives import secp256k1
-from tools import cpu_parts
-from tools.cpu_parts import REST, Need, Parts, Reading, between, floor, job_of, table
+from tools import cluster, cpu_parts
+from tools.cpu_floor import RequiredOperation, lower_bound
+from tools.cpu_parts import CpuBreakdown, Reading, cpu_per_unit, table
+from tools.profiler import OTHER_CATEGORY, category_of
 
 
 class Caller:
@@ -20,7 +22,7 @@ class Caller:
         self.job = ""
 
     def __len__(self) -> int:
-        self.job = job_of(sys._getframe())
+        self.job = category_of(sys._getframe())
         return 0
 
 
@@ -29,26 +31,30 @@ def test_time_belongs_to_the_room_that_is_at_work() -> None:
     with pytest.raises(secp256k1.SignatureError):
         secp256k1.recover(bytes(32), signature)  # type: ignore[arg-type]
     assert signature.job == "signatures"
-    assert job_of(sys._getframe()) == REST
+    assert category_of(sys._getframe()) == OTHER_CATEGORY
 
 
 def reading(at_s: float, loop_s: float, evm_s: float) -> Reading:
-    return Reading(at_s, 0, Counter(loop=loop_s), Counter({REST: loop_s}), evm_s)  # type: ignore[arg-type]
+    return Reading(
+        at_s, 0, Counter(loop=loop_s), Counter({OTHER_CATEGORY: loop_s}), evm_s
+    )  # type: ignore[arg-type]
 
 
 def test_what_idle_nodes_use_is_no_part_of_an_order() -> None:
     rested, before, after = reading(0, 1, 0), reading(10, 2, 0), reading(20, 5, 0.5)
-    idle = between(rested, before, 10)
+    idle = cpu_per_unit(rested, before, 10)
     assert idle.threads == {"loop": pytest.approx(100_000)}
-    found = between(before, after, 4, idle)
-    assert list(found.threads.values()) == list(found.jobs.values())
+    found = cpu_per_unit(before, after, 4, idle)
+    assert list(found.threads.values()) == list(found.categories.values())
     assert found.total == pytest.approx(500_000), "3 s, of which 1 s is idle"
     assert found.evm == pytest.approx(125_000)
 
 
 def test_what_is_left_stands_below_the_floor() -> None:
-    parts = Parts({"loop": 800, "disk": 200}, {"driver": 3, REST: 1}, 0)
-    shown = table("one block", parts, [Need("signatures made", 5, 50)])
+    parts = CpuBreakdown(
+        {"loop": 800, "disk": 200}, {"driver": 3, OTHER_CATEGORY: 1}, 0
+    )
+    shown = table("one block", parts, [RequiredOperation("signatures made", 5, 50)])
     assert "one block: 1,000 us" in shown
     rows = [line.split() for line in shown.splitlines()]
     assert ["driver", "600"] in rows
@@ -57,7 +63,7 @@ def test_what_is_left_stands_below_the_floor() -> None:
 
 
 def test_an_order_needs_more_than_an_empty_block(tmp_path: Path) -> None:
-    empty, one = floor(tmp_path, 0, orders=0), floor(tmp_path, 0, orders=1)
+    empty, one = lower_bound(tmp_path, 0, orders=0), lower_bound(tmp_path, 0, orders=1)
     for less, more in zip(empty, one, strict=True):
         assert less.count <= more.count
     assert all(need.each_us > 0 for need in empty if need.what != "EVM and state")
@@ -72,7 +78,7 @@ def test_the_nodes_of_another_python_run_beside_these(
         f'#!/bin/sh\necho "$@" >>"{started}"\nexec "{sys.executable}" "$@"'
     )
     other.chmod(0o700)
-    told = cpu_parts.beside(tmp_path / "net", 1, str(other))
+    told = cpu_parts.compare_interpreters(tmp_path / "net", 1, str(other))
     assert re.fullmatch(r"its nodes \(.+\) take \d+\.\d\d of the CPU of these .+", told)
     assert sorted(re.findall(r"(node\d)\n", started.read_text())) == ["node1", "node3"]
 
@@ -80,7 +86,7 @@ def test_the_nodes_of_another_python_run_beside_these(
 def test_nodes_that_never_answer_are_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cpu_parts, "START_S", 0.1)
+    monkeypatch.setattr(cluster, "START_TIMEOUT_S", 0.1)
     started = []
 
     def start(_: object) -> "subprocess.Popen[bytes]":

@@ -14,22 +14,22 @@ from chandlery.bench.running.session import run_loop
 from chandlery.bench.workload.reading import find_scenario, load_scenario
 from chandlery.bench.workload.scenario import KneeSearch
 from tools.overload import (
-    HEAD,
-    Row,
-    complaints,
-    highest_rate,
+    HEADER,
+    LoadResult,
+    find_max_rate,
     line,
-    loads,
+    load_scenarios,
     measure,
-    row_of,
+    summarize_trial,
+    violations,
 )
 
-USUAL = Row("usual", 800, 1.0, 400, 150, 0.3, 0, (), (1.0, 0.5))
-SHORT = replace(loads("synthetic", 40, [2], 2)["1 times"], past_orders=0)
+USUAL = LoadResult("usual", 800, 1.0, 400, 150, 0.3, 0, (), (1.0, 0.5))
+SHORT = replace(load_scenarios("synthetic", 40, [2], 2)["1 times"], past_orders=0)
 
 
 def test_crowds_bring_more_orders_but_for_that_of_readers() -> None:
-    planned = loads("validators-4", 100, [3, 1.5], 30).values()
+    planned = load_scenarios("validators-4", 100, [3, 1.5], 30).values()
     visits = [scenario.arrivals[0].sessions_per_s for scenario in planned]
     assert visits == [100, 150, 300, 300]
     orders = [v * s.orders_per_session for v, s in zip(visits, planned, strict=True)]
@@ -38,22 +38,24 @@ def test_crowds_bring_more_orders_but_for_that_of_readers() -> None:
 
 
 def test_throughput_and_latency_are_printed_and_fail_nothing() -> None:
-    row = replace(USUAL, came=0.5, orders_per_s=100, wait_ms_p50=9_000, silence_s=5.0)
-    assert not list(complaints(row, USUAL))
-    assert len(line(row, USUAL)) == len(HEAD)
+    row = replace(
+        USUAL, delivered=0.5, orders_per_s=100, latency_ms_p50=9_000, block_gap_s=5.0
+    )
+    assert not list(violations(row, USUAL))
+    assert len(line(row, USUAL)) == len(HEADER)
 
 
 @pytest.mark.parametrize(
     ("row", "words"),
     [
         (replace(USUAL, peak_mib=513), "grew by 513 MiB"),
-        (replace(USUAL, silence_s=5.01), "no block was seen for 5.01 s"),
+        (replace(USUAL, block_gap_s=5.01), "no block was seen for 5.01 s"),
         (replace(USUAL, lost=2), "2 orders were accepted"),
         (replace(USUAL, failed_checks=("money",)), "a check failed: money"),
     ],
 )
-def test_what_does_not_hold_is_named(row: Row, words: str) -> None:
-    (said,) = complaints(row, USUAL)
+def test_what_does_not_hold_is_named(row: LoadResult, words: str) -> None:
+    (said,) = violations(row, USUAL)
     assert words in said
 
 
@@ -78,48 +80,51 @@ def test_the_target_alone_is_put_into_the_cgroup(folder: Path, raw: RawTrial) ->
 def test_the_highest_rate_is_searched_in_the_cgroup(
     tmp_path: Path, within_ms: float, found: float | None
 ) -> None:
-    usual = load_scenario(find_scenario("standard"))
+    baseline = load_scenario(find_scenario("standard"))
     brief = replace(
-        usual,
+        baseline,
         past_orders=0,
         knee=KneeSearch(40, 80, 2, 1, 1, probes_max=2 if found else 1),
-        think=replace(usual.think, mean_ms=1, max_ms=2),
+        think=replace(baseline.think, mean_ms=1, max_ms=2),
         objective=replace(
-            usual.objective, order_latency_ms=within_ms, order_quantile=0.5
+            baseline.objective, order_latency_ms=within_ms, order_quantile=0.5
         ),
     )
-    search = highest_rate("synthetic", brief, tmp_path, Terminal(), tmp_path)
+    search = find_max_rate("synthetic", brief, tmp_path, Terminal(), tmp_path)
     assert run_loop(search) == found
     assert (tmp_path / "cgroup.procs").read_text()
 
 
 def test_an_accepted_order_is_missed_even_if_its_shopper_left(raw: RawTrial) -> None:
-    whole = row_of("it", raw, SHORT)
-    assert (whole.lost, whole.failed_checks, whole.silence_s) == (0, (), None)
+    whole = summarize_trial("it", raw, SHORT)
+    assert (whole.lost, whole.failed_checks, whole.block_gap_s) == (0, (), None)
     assert whole.peak_mib > 0
     order = next(r for r in raw.records if r.operation == "place_order")
     left = replace(order, reference="other", outcome="unknown")
     for accepted_ns, lost in ((None, 0), (1, 1)):
         records = [*raw.records, replace(left, accepted_ns=accepted_ns)]
-        assert row_of("it", replace(raw, records=records), SHORT).lost == lost
-    assert row_of("it", replace(raw, audit=None), SHORT).failed_checks
+        assert summarize_trial("it", replace(raw, records=records), SHORT).lost == lost
+    assert summarize_trial("it", replace(raw, audit=None), SHORT).failed_checks
 
 
 @pytest.mark.parametrize(
-    ("blocks_s", "silence_s"),
+    ("blocks_s", "block_gap_s"),
     [((0.5, 3.25, 4, 4.5), 0.75), ((3.25, 3.5), 1.5), ((4.75,), 1.75)],
 )
 def test_silence_counts_from_the_warm_up_to_the_end_of_the_load(
-    raw: RawTrial, blocks_s: tuple[float, ...], silence_s: float
+    raw: RawTrial, blocks_s: tuple[float, ...], block_gap_s: float
 ) -> None:
     blocks = [{"final_ns": s * NS_PER_S, "transactions": 1} for s in blocks_s]
-    assert row_of("it", replace(raw, observations=blocks), SHORT).silence_s == silence_s
+    assert (
+        summarize_trial("it", replace(raw, observations=blocks), SHORT).block_gap_s
+        == block_gap_s
+    )
 
 
 def test_who_is_dropped_or_let_in_late_has_not_come(raw: RawTrial) -> None:
     load = raw.facts["load"]
     facts = {**raw.facts, "load": {**load, "dropped": load["sessions"]}}
-    for late_ns, came in ((0, 0.5), (2 * NS_PER_S, 0)):
+    for late_ns, delivered in ((0, 0.5), (2 * NS_PER_S, 0)):
         records = [replace(r, intended_ns=r.sent_ns - late_ns) for r in raw.records]
         planted = replace(raw, facts=facts, records=records)
-        assert row_of("it", planted, SHORT).came == came
+        assert summarize_trial("it", planted, SHORT).delivered == delivered

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tools import request_cpu
-from tools.request_cpu import BARE, RESPONSE, ask, measure
+from tools.request_cpu import BARE, RESPONSE, measure, send_requests
 
 
 def test_nodes_stand_beside_a_bare_server(
@@ -33,4 +33,4 @@ def test_a_refusal_or_half_an_answer_does_not_count(body: bytes) -> None:
         server.sendall(RESPONSE % (len(body), body))
         server.shutdown(socket.SHUT_WR)
         with pytest.raises(ConnectionError, match="no result"):
-            ask([client], count())
+            send_requests([client], count())

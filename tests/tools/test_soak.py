@@ -10,24 +10,24 @@ import pytest
 from tools.soak import (
     MILLION,
     Sample,
-    gains,
-    growths,
+    fit_slope,
+    fit_slopes,
+    growth_violations,
+    inconclusive,
     leaks,
-    slope_of,
-    slopes_of,
-    unproven,
+    memory_growth,
 )
 
 KILOBYTE_A_BLOCK = 1_000.0
 """A leak of 1 KB per block, in megabytes per million blocks."""
 
 
-def samples(mb_a_million: float, lives: int = 3, each: int = 60) -> list[Sample]:
+def samples(mb_a_million: float, series: int = 3, each: int = 60) -> list[Sample]:
     """Return samples of a node that restarts twice and whose caches fill at
     each start.
     """
     chance, found, height = random.Random(1), [], 0
-    for life in range(lives):
+    for life in range(series):
         born = height
         for at in range(each):
             height += 300
@@ -39,7 +39,7 @@ def samples(mb_a_million: float, lives: int = 3, each: int = 60) -> list[Sample]
 
 
 def test_a_leak_of_a_kilobyte_a_block_is_found() -> None:
-    slopes = slopes_of(samples(KILOBYTE_A_BLOCK))
+    slopes = fit_slopes(samples(KILOBYTE_A_BLOCK))
     found = slopes["node1"]["memory"]
     assert found.value == pytest.approx(KILOBYTE_A_BLOCK, abs=3 * found.error)
     (sentence,) = leaks(slopes)
@@ -47,22 +47,22 @@ def test_a_leak_of_a_kilobyte_a_block_is_found() -> None:
 
 
 def test_a_node_that_keeps_nothing_has_no_leak_and_its_disk_grows_as_it_does() -> None:
-    slopes = slopes_of(samples(0.0))
-    assert leaks(slopes) == unproven(slopes) == []
+    slopes = fit_slopes(samples(0.0))
+    assert leaks(slopes) == inconclusive(slopes) == []
     assert slopes["node1"]["disk"].value == pytest.approx(400)
     assert slopes["node1"]["logs"].value == pytest.approx(0)
     assert slopes["node1"]["files"].value == pytest.approx(0)
 
 
 def test_a_run_that_ends_while_caches_fill_does_not_say_that_memory_stays() -> None:
-    (sentence,) = unproven(slopes_of(samples(KILOBYTE_A_BLOCK, each=30)))
+    (sentence,) = inconclusive(fit_slopes(samples(KILOBYTE_A_BLOCK, each=30)))
     assert "give it more HOURS" in sentence
 
 
 def test_what_was_seen_once_proves_nothing() -> None:
     (first, *_) = samples(KILOBYTE_A_BLOCK)
-    assert slope_of([[(1, 2)]]).error == float("inf")
-    assert leaks(slopes_of([first, replace(first, pid=9, height=900)])) == []
+    assert fit_slope([[(1, 2)]]).error == float("inf")
+    assert leaks(fit_slopes([first, replace(first, pid=9, height=900)])) == []
 
 
 def test_what_a_node_gains_is_counted_from_the_first_tenth_on() -> None:
@@ -70,10 +70,10 @@ def test_what_a_node_gains_is_counted_from_the_first_tenth_on() -> None:
         Sample("node1", 1, height, (70 + min(height, 1_000) / 20, 0, 0, 0))
         for height in range(0, 10_001, 100)
     ]
-    assert gains(filling, 10_000) == {"node1": 0}
+    assert memory_growth(filling, 10_000) == {"node1": 0}
     growing = [
         Sample("node2", 2, height, (70 + height / 500, 0, 0, 0))
         for height in range(0, 10_001, 100)
     ]
-    (sentence,) = growths(gains([*filling, *growing], 10_000))
+    (sentence,) = growth_violations(memory_growth([*filling, *growing], 10_000))
     assert sentence.startswith("node2 gained 17.")

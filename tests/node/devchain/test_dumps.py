@@ -13,7 +13,7 @@ import pytest
 from chandlery.node.devchain import dump as dumps
 from chandlery.node.devchain.node import DevSettings
 from tests.node.devchain.asking import ETHER, Asked, Asker, dev_chain
-from tools.devchain_figures import Client
+from tools.devchain_client import Client
 
 AT = "0x" + "77" * 20
 TO = "0x" + "11" * 20

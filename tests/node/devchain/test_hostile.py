@@ -13,14 +13,8 @@ from chandlery.node.devchain.accounts import derive_accounts
 from chandlery.node.primitives.keccak import keccak256
 from chandlery.node.primitives.secp256k1 import PrivateKey
 from tests.node.devchain.asking import Asked, Asker, dev_chain
-from tools.devchain_figures import (
-    Client,
-    DevProcess,
-    batch,
-    ours,
-    result_of,
-)
-from tools.engine_figures import CHAIN_ID
+from tools.devchain_client import Client, DevProcess, batch, dev_command, result_of
+from tools.sample_orders import CHAIN_ID
 
 AT = "0x" + "77" * 20
 VALUES: list[Any] = [
@@ -130,7 +124,7 @@ def send_all(url: str, raws: Sequence[str]) -> list[str]:
 def test_every_transaction_of_many_clients_gets_its_receipt(executor: str) -> None:
     plans = plan(*TURNS[executor])
     total = sum(map(len, plans))
-    with DevProcess(ours(executor)) as dev:
+    with DevProcess(dev_command(executor)) as dev:
         with ThreadPoolExecutor(CLIENTS) as pool:
             sent = list(pool.map(send_all, [dev.url] * CLIENTS, plans))
         hashes = [at for each in sent for at in each]

@@ -33,7 +33,8 @@ from chandlery.node.primitives.secp256k1 import SignatureError, recover
 from chandlery.node.primitives.types import Address, Hash32
 from tests.node.execution.local_chain import LocalChain, genesis_for
 from tests.node.execution.signing import Draft, address_of, legacy, with_access_list
-from tools.engine_figures import FIRST_FILLED, ORDERS, opened
+from tools.engine_figures import FIRST_FILLED, opened
+from tools.sample_orders import ORDERS
 
 pytest.importorskip("chandlery_native", reason="the native executor is not installed")
 

@@ -1,0 +1,216 @@
+"""A client that floods one node of a local network, and counts its connections."""
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import sys
+import termios
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import aiohttp
+
+from chandlery.node.chain.genesis import Genesis
+from chandlery.node.chain.validators import Secp256k1Verifier, SigningDomain
+from chandlery.node.consensus.messages import (
+    CommitMessage,
+    PrepareMessage,
+)
+from chandlery.node.gossip.messages import (
+    Status,
+)
+from chandlery.node.networks.layout import NodePlace
+from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.primitives.types import ZERO_ADDRESS, Address, Hash32
+from chandlery.node.transport.certificates import client_context
+from chandlery.node.transport.frames import ConsensusIntake, decode, encode
+from chandlery.node.transport.handshake import (
+    ChainIdentity,
+    Hello,
+    decode_challenge,
+    prove,
+)
+
+RETRY_S = 0.05
+DRIP_S = 1.0
+RECENT_VOTES_MAX = 200
+VERIFIER = Secp256k1Verifier()
+TLS = client_context()
+
+
+@dataclass
+class ConnectionStats:
+    """Statistics of the flooder's connections to all nodes."""
+
+    made: int = 0
+    refused: int = 0
+    cut: int = 0
+    longest_s: float = 0.0
+    """The longest time for which a node kept a flooding connection open."""
+    sent_mb: float = 0.0
+
+
+class NullVerifier:
+    """A verifier that skips signature recovery, to save the flooder's CPU time."""
+
+    def recover(self, _: Hash32, __: bytes) -> Address:
+        """Return the zero address for any signature."""
+        return ZERO_ADDRESS
+
+
+class TransportExposingConnector(aiohttp.TCPConnector):
+    """An aiohttp connector that exposes the transport of its newest connection, so that
+    raw bytes can be written to it.
+    """
+
+    transport: asyncio.Transport | None = None
+
+    async def connect(self, *args: Any, **options: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*args, **options)
+        self.transport = connection.transport
+        return connection
+
+
+class Flooder:
+    """A client that floods one node."""
+
+    def __init__(
+        self, place: NodePlace, genesis: Genesis, stats: ConnectionStats
+    ) -> None:
+        self.place = place
+        self.genesis = genesis
+        self.stats = stats
+        self.host, _, port = place.p2p_address.rpartition(":")
+        self.port = int(port)
+        self.key = PrivateKey.generate()
+        self.domain = SigningDomain(genesis.chain_id, genesis.digest)
+        self.intake = ConsensusIntake(place.address, self.domain, NullVerifier())
+        self.connector: TransportExposingConnector
+        self.height = 1
+        self.recent_votes: deque[bytes] = deque(maxlen=RECENT_VOTES_MAX)
+        """The most recent votes received from the node, as encoded frames."""
+        self.received_vote = asyncio.Event()
+
+    @contextlib.contextmanager
+    def track_connection(self) -> Iterator[None]:
+        """Count one connection in the statistics, and time how long it lasts until the
+        node closes it.
+        """
+        self.stats.made += 1
+        began_s = time.monotonic()
+        try:
+            with contextlib.suppress(OSError, EOFError, aiohttp.ClientError):
+                yield
+            self.stats.cut += 1
+        finally:
+            lived_s = time.monotonic() - began_s
+            self.stats.longest_s = max(self.stats.longest_s, lived_s)
+
+    async def send_unauthenticated(
+        self, data: Callable[[], bytes], tls: bool, pause_s: float = 0.0
+    ) -> None:
+        """Open an unauthenticated connection, and repeatedly send the bytes that
+        `data()` returns.
+        """
+        context = TLS if tls else None
+        reader, writer = await asyncio.open_connection(
+            self.host, self.port, ssl=context
+        )
+        if pause_s and not tls:
+            await _write_until_acked(writer, data())
+        with self.track_connection():
+            try:
+                hangs_up = asyncio.ensure_future(reader.read())
+                while not (hangs_up.done() or writer.is_closing()):
+                    writer.write(part := data())
+                    self.stats.sent_mb += len(part) / 1e6
+                    await writer.drain()
+                    await asyncio.wait([hangs_up], timeout=pause_s)
+                await hangs_up
+            finally:
+                hangs_up.cancel()
+                writer.transport.abort()
+
+    @contextlib.asynccontextmanager
+    async def session(self) -> AsyncIterator[aiohttp.ClientSession]:
+        """Yield an HTTP session that opens a new connection for each request."""
+        self.connector = TransportExposingConnector(ssl=TLS, force_close=True)
+        async with aiohttp.ClientSession(connector=self.connector) as made:
+            yield made
+
+    async def hello(self, session: aiohttp.ClientSession) -> tuple[int, bytes, Hello]:
+        """Send the first message of the peer handshake (`Hello`). Return the response's
+        status and body, and the `Hello` that was sent.
+        """
+        identity = ChainIdentity.of(self.genesis)
+        hello = Hello(identity, self.key.address, os.urandom(32))
+        url = f"https://{self.host}:{self.port}/hello"
+        async with session.post(url, data=hello.encode()) as answer:
+            return answer.status, await answer.read(), hello
+
+    async def run_authenticated(self, behaviour: "PeerBehaviour") -> None:
+        """Authenticate, then run `behaviour` until the node closes the connection."""
+        async with self.session() as session:
+            status, body, hello = await self.hello(session)
+            if status != 200:
+                self.stats.refused += 1
+                await asyncio.sleep(RETRY_S)
+                return
+            proof = prove(
+                hello, decode_challenge(body), self.place.address, self.key, VERIFIER
+            )
+            try:
+                socket = await session.ws_connect(
+                    f"https://{self.host}:{self.port}/peer",
+                    headers={"Authorization": proof.header()},
+                    max_msg_size=0,
+                )
+            except aiohttp.WSServerHandshakeError:
+                self.stats.refused += 1
+                return
+            with self.track_connection():
+                talking = asyncio.ensure_future(behaviour(self, socket))
+                try:
+                    async for message in socket:
+                        if message.type is aiohttp.WSMsgType.BINARY:
+                            self.on_message(message.data)
+                finally:
+                    talking.cancel()
+                    await asyncio.gather(talking, return_exceptions=True)
+
+    def on_message(self, data: bytes) -> None:
+        """Record the node's height and votes from a received message."""
+        for item in decode(data, self.intake.decode):
+            if isinstance(item.message, Status):
+                self.height = item.message.height + 1
+            elif isinstance(item.message, PrepareMessage | CommitMessage):
+                self.recent_votes.append(encode(item.message))
+                self.received_vote.set()
+
+    async def send(self, socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:
+        """Send one WebSocket message."""
+        await socket.send_bytes(data)
+        self.stats.sent_mb += len(data) / 1e6
+        await asyncio.sleep(0)
+
+
+async def _write_until_acked(writer: asyncio.StreamWriter, data: bytes) -> None:
+    """Write data, and wait until TCP acknowledges it or the connection ends.
+
+    This confirms that the node really has the connection. A server with a full accept
+    queue drops the last packet of the TCP handshake (see tcp_abort_on_overflow in
+    tcp(7)), so the client alone can appear to be connected.
+    """
+    writer.write(data)
+    while sys.platform == "linux" and not writer.is_closing():
+        descriptor = writer.get_extra_info("socket").fileno()
+        if not any(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4))):
+            return
+        await asyncio.sleep(DRIP_S)
+
+
+PeerBehaviour = Callable[[Flooder, aiohttp.ClientWebSocketResponse], Awaitable[None]]

@@ -1,0 +1,101 @@
+"""A contract whose orders resemble the shop's, with signed orders and a genesis."""
+
+from dataclasses import replace
+
+from chandlery.common.ethereum import rlp
+from chandlery.node.chain.genesis import (
+    ConsensusConfig,
+    Genesis,
+    GenesisAccount,
+    make_genesis,
+)
+from chandlery.node.primitives.keccak import keccak256
+from chandlery.node.primitives.secp256k1 import PrivateKey
+from chandlery.node.primitives.types import Address
+
+CHAIN_ID = 7001
+GAS_LIMIT = 2_500_000_000
+ORDER_GAS = 300_000
+FILL_SLOT_GAS = 22_600
+TRANSFER_GAS = 21_000
+MAX_FEE = 10**12
+SENDERS = 250
+ORDERS = Address(bytes.fromhex("00000000000000000000000000000000000000aa"))
+PAID = Address(bytes.fromhex("00000000000000000000000000000000000000bb"))
+
+
+def contract_code() -> bytes:
+    """Return the runtime bytecode of the test contract."""
+    order = bytes.fromhex(
+        "5f355f52"  # Copy the order's id from the call data to memory.
+        # Increment the order counter, and call its new value `n`. Hash the order's id
+        # to get the order's first storage slot, `base`. The EVM stack is then [n,
+        # base].
+        "5f546001018060005560205f20"
+    )
+    for at in range(5):
+        # Write the order counter to storage slot `base + at`.
+        order += bytes.fromhex(f"818160{at:02x}0155")
+    # Emit a log with the order's id as its topic, and stop.
+    order += bytes.fromhex("5f3560205fa100")
+    head_bytes = 7
+    fill = head_bytes + len(order)
+    loop = fill + 4
+    end = loop + 19
+    head = bytes.fromhex("36604014") + bytes((0x60, fill, 0x57))
+    # Load the number of slots to fill, `count`, from the call data.
+    body = bytes.fromhex("5b602035")
+    body += bytes.fromhex("5b8015") + bytes((0x60, end, 0x57))
+    # Decrement `count`. Then write the value `start + count` to the storage slot with
+    # that same number.
+    body += bytes.fromhex("60019003805f35018055")
+    body += bytes((0x60, loop, 0x56)) + bytes.fromhex("5b00")
+    return head + order + body
+
+
+class Orders:
+    """A generator of signed order transactions, each with a unique order id."""
+
+    def __init__(self) -> None:
+        self.keys = [PrivateKey(keccak256(b"order%d" % at)) for at in range(SENDERS)]
+        self.nonces = [0] * SENDERS
+        self.made = 0
+
+    def take(self, count: int) -> list[bytes]:
+        """Return the next `count` orders, rotating through the senders."""
+        return [self._order() for _ in range(count)]
+
+    def payments(self, count: int) -> list[bytes]:
+        """Return `count` plain transfers, the cheapest kind of transaction."""
+        return [
+            self._sign(at % SENDERS, b"", TRANSFER_GAS, PAID) for at in range(count)
+        ]
+
+    def fill(self, start: int, count: int) -> bytes:
+        """Return a transaction that writes `count` slots, beginning at slot `start`."""
+        data = start.to_bytes(32, "big") + count.to_bytes(32, "big")
+        return self._sign(0, data, 30_000 + FILL_SLOT_GAS * count)
+
+    def _order(self) -> bytes:
+        self.made += 1
+        reference = keccak256(b"reference" + self.made.to_bytes(8, "big"))
+        return self._sign(self.made % SENDERS, reference, ORDER_GAS)
+
+    def _sign(self, at: int, data: bytes, gas: int, to: Address = ORDERS) -> bytes:
+        nonce = self.nonces[at]
+        self.nonces[at] += 1
+        numbers = (CHAIN_ID, nonce, 0, MAX_FEE, gas)
+        fields: list[rlp.Item] = [rlp.from_int(number) for number in numbers]
+        fields += [to, b"", data, []]
+        signature = self.keys[at].sign(keccak256(b"\x02" + rlp.encode(fields)))
+        halves = (signature[:32].lstrip(b"\0"), signature[32:64].lstrip(b"\0"))
+        return b"\x02" + rlp.encode([*fields, rlp.from_int(signature[64]), *halves])
+
+
+def genesis_of(orders: Orders) -> Genesis:
+    """Return a zero-base-fee genesis with the test contract and funded senders."""
+    consensus = ConsensusConfig(gas_limit=GAS_LIMIT, zero_base_fee=True)
+    balances = {key.address: 10**30 for key in orders.keys}
+    genesis = make_genesis(CHAIN_ID, [Address(b"\1" * 20)], balances, consensus, 1)
+    contract = GenesisAccount(nonce=1, code=contract_code())
+    return replace(genesis, alloc={**genesis.alloc, ORDERS: contract})
