@@ -82,6 +82,9 @@ class WorkloadFile:
 
 def load_workload(path: Path) -> WorkloadFile:
     """Execute a workload's file. Raises BenchError, with the line if there is one."""
+    if path.suffix != ".py":
+        # Executing another file by mistake could show its secrets in an error.
+        raise BenchError("--workload needs a Python file, whose name ends with .py")
     with reading():
         data = read_bytes(path, SOURCE_BYTES_MAX)
         text = decode_text(data, str(path))

@@ -24,6 +24,7 @@ FILES = {
     *("compare --scenario", "trace --sources", "gateway --trust"),
     *("join --key", "dev --state", "dev --load-state"),
     *("restore file", "join --snapshot", "init --config", "init --load-state"),
+    "compare --workload",
 }
 # These arguments name a directory whose files are read.
 FOLDERS = {
@@ -75,6 +76,7 @@ TEXTS = {
     *("verify --continued", "gateway --continued", "dev --fork-transaction-hash"),
     *("snapshot --endpoint", "snapshot --blocks", "peers remove line"),
     *("init --fund", "init --hardfork", "init --mnemonic", "fault delay delay"),
+    "compare --service",
 }
 # These arguments are handled by the same code as one above.
 VERBS = ("vote", "remove", "retract", "accept", "leave", "drop")
@@ -86,6 +88,8 @@ ALIKE = {
     *(f"changes {verb} --rpc" for verb in ("propose", "vote", "withdraw")),
     *(f"changes {verb} --node" for verb in ("propose", "vote", "withdraw")),
     *("changes list url", "bench reproduce --scenario"),
+    *(f"bench {verb} --workload" for verb in ("run", "reproduce")),
+    *(f"bench {verb} --service" for verb in ("run", "reproduce")),
     *(f"{words} --rpc" for words in ("status", "doctor")),
     *(f"{words} list --rpc" for words in ("validators", "changes")),
     *(f"network up --{name}" for name in ("config", "load-state", "fund")),

@@ -100,6 +100,12 @@ def test_backends_with_different_operations_are_refused(
         load_workload(saved(tmp_path, NOTES + CHAIN_HALF.replace(old, new)))
 
 
+def test_file_that_is_not_python_is_not_executed(tmp_path: Path) -> None:
+    with pytest.raises(BenchError, match="Python file") as caught:
+        load_workload(saved(tmp_path, "PASSWORD=hunter2\n", ".env"))
+    assert "hunter2" not in str(caught.value)
+
+
 def test_error_in_a_sibling_module_names_that_module(tmp_path: Path) -> None:
     saved(tmp_path, "\nSIZE = 1 / 0\n", "sizes.py")
     with pytest.raises(BenchError, match=r"sizes.py:2: ZeroDivisionError"):
