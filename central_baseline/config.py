@@ -25,6 +25,7 @@ from chandlery.central_baseline.errors import RefusedError, StorageError, UsageE
 from chandlery.central_baseline.rungs import RUNGS, rung_named
 from chandlery.common.documents import Unreadable, read_json, write_json
 from chandlery.common.ports import LOOPBACK, free_ports
+from chandlery.common.processes.children import why_needs_shell
 from chandlery.common.processes.placement import Placement
 
 MAX_SERVERS = 8
@@ -34,7 +35,6 @@ MAX_CORES = 256
 # appends a suffix to the path to form a temporary name.
 MAX_SOCKET_PATH = 96
 FORMAT = 1
-SHELL_OPERATORS = ("&&", "||", "|", ";", "&", ">", ">>", "<", "2>&1")
 
 
 @dataclass(frozen=True)
@@ -154,11 +154,8 @@ def service_words(command: str) -> list[str]:
         raise UsageError(f"the service's command cannot be parsed: {error}") from None
     if not words:
         raise UsageError("--service needs a command, such as 'node server.js'")
-    if operator := next((word for word in words if word in SHELL_OPERATORS), None):
-        raise UsageError(
-            f"the service's command has '{operator}', but runs without a shell; write "
-            "it as sh -c '...'"
-        )
+    if reason := why_needs_shell(words):
+        raise UsageError(f"the service's command {reason}")
     return words
 
 

@@ -46,6 +46,7 @@ from chandlery.bench.workload.profile import Application
 from chandlery.bench.workload.scenario import External
 from chandlery.common.documents import Unreadable
 from chandlery.common.endpoints import endpoint_url
+from chandlery.common.processes.children import why_needs_shell
 from chandlery.common.showing import shown_text, shown_url
 
 if TYPE_CHECKING:
@@ -201,6 +202,8 @@ def _why_not_runnable(spec: TargetSpec) -> str:
             "the workload has no command that starts its service; set `command` in "
             "its ServiceWorkload class, or use --target service=URL"
         )
+    if reason := why_needs_shell(spec.application.command):
+        return f"the service's command {reason}"
     return ""
 
 

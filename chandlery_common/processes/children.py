@@ -24,7 +24,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -35,6 +35,7 @@ PR_SET_CHILD_SUBREAPER = 36
 OUTPUT_LIMIT = 4000
 JOB_TIMEOUT_S = 60.0
 CGROUP_SETTING = "CHANDLERY_CGROUP"
+SHELL_OPERATORS = ("&&", "||", "|", ";", "&", ">", ">>", "<", "2>&1")
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -199,6 +200,14 @@ class Processes:
             child = self._children.pop(pid, None)
             if child is not None and not child.exited.done():
                 child.exited.set_result(os.waitstatus_to_exitcode(status))
+
+
+def why_needs_shell(words: Iterable[str]) -> str:
+    """Return why a user's command cannot run without a shell, or "" if it can."""
+    for word in words:
+        if word in SHELL_OPERATORS:
+            return f"has '{word}', but runs without a shell; write it as sh -c '...'"
+    return ""
 
 
 def describe_exit(code: int) -> str:

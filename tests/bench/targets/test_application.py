@@ -36,6 +36,7 @@ def target(text: str, application: Application | None = SERVICE) -> TargetSpec:
         ("cdn-web-3", SERVICE, "only the shop"),
         ("synthetic", SERVICE, "cannot run a workload"),
         ("single", Application(Path()), "no command"),
+        ("single", Application(Path(), ("migrate", "&&", "serve")), "sh -c"),
         ("service=http://127.0.0.1:1", None, "--workload"),
     ],
 )
