@@ -37,6 +37,7 @@ from chandlery.node.chain.genesis import (
 )
 from chandlery.node.config import load_config
 from chandlery.node.networks.founding import create_node, own_line, settle
+from chandlery.node.storage.index_coverage import Coverage
 from chandlery.node.storage.keystore import load_node_key
 from tools.chain_writer import ChainWriter
 from tools.client import connect
@@ -121,8 +122,7 @@ class NodeProcess:
                 suppress(NoAnswer, sqlite3.Error),
                 closing(sqlite3.connect(path)) as db,
             ):
-                query = "SELECT 1 FROM progress WHERE height >= ?"
-                if db.execute(query, (height,)).fetchall():
+                if Coverage.load(db).last >= height:
                     call(self.url, "eth_blockNumber")
                     return
         raise RuntimeError(f"{self.directory} did not reach block {height}")

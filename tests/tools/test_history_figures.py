@@ -1,0 +1,21 @@
+"""Tests that the history measurements of `make results` work on a real node."""
+
+from pathlib import Path
+
+import pytest
+
+from tools import history_figures
+
+
+@pytest.mark.timeout(600)
+def test_old_orders_are_queried_once_the_node_has_indexed_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("chandlery_native")
+    monkeypatch.setattr(history_figures, "DEADLINE_S", 300)
+    directory = tmp_path / "chain"
+    history_figures.write_chain(directory, 2 * history_figures.BLOCK_ORDERS)
+    with history_figures.running(directory) as node:
+        node.wait_until_indexed(2)
+        logs_cpu_s, balance_cpu_s = history_figures.read_costs(node, 2)
+    assert logs_cpu_s + balance_cpu_s > 0
